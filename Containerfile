@@ -1,12 +1,8 @@
 # A swarm's server, without torch. docs/HOSTING.md says how to build and run it.
 
-FROM docker.io/library/debian:13-slim AS base
-RUN apt-get update \
-    && apt-get install -y --no-install-recommends python3 ca-certificates \
-    && rm -rf /var/lib/apt/lists/*
+FROM docker.io/library/python:3.14-slim AS base
 
 FROM base AS build
-RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
 COPY . /source
 RUN python3 -m venv /opt/p2ptrain \
     && /opt/p2ptrain/bin/pip install --no-cache-dir -c /source/constraints.txt /source/server

@@ -14,7 +14,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     defaults:
@@ -30,7 +30,7 @@ jobs:
           python -m venv .venv
           scripts=$(python -c "import os; print(os.path.abspath('.venv/' + ('Scripts' if os.name == 'nt' else 'bin')))")
           echo "$scripts" >> "$GITHUB_PATH"
-          "$scripts/python" -m pip install torch==2.13.0 torchvision==0.28.0 --index-url https://download.pytorch.org/whl/cpu
+          "$scripts/python" -m pip install torch==2.16.0 torchvision==0.29.2 --index-url https://download.pytorch.org/whl/cpu
           "$scripts/python" -m pip install -c constraints.txt '.[test]'
       - name: Real daemons
         run: |

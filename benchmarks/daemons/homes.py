@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from statistics import mean, median
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 from msgspec.structs import replace
@@ -40,8 +40,6 @@ from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.protocol.types import peer_from_text
 from p2ptrain.strategies.diloco.state.member import OVERLAP
 from tests.net.lines import Line
-
-T = TypeVar("T")
 
 ROOT = Path(__file__).parents[2]
 TASK = "tests.daemon.drifting:task"
@@ -69,7 +67,7 @@ class Home(User):
 
     absences: list[tuple[float, float]]
 
-    def set_up(self, source: Path) -> "Home":
+    def set_up(self, source: Path) -> Home:
         self.absences = []
         self.poll_s = 1.0
         self.environment["PYTHONPATH"] = f"{source}{os.pathsep}{ROOT}"
@@ -130,7 +128,7 @@ def street(
                 subprocess.run(["cp", "-r", one.home, logs / one.name], check=False)
 
 
-def each(homes: Iterable[Home], work: Callable[[Home], T]) -> list[T]:
+def each[T](homes: Iterable[Home], work: Callable[[Home], T]) -> list[T]:
     with ThreadPoolExecutor(4) as pool:
         return list(pool.map(work, homes))
 

@@ -126,7 +126,7 @@ class Learner:
         size = self._model.parameters
         return inputs.TrainerReady(self.step, self.samples, size, 4 * size, memory, self.values, batch=BATCH)
 
-    def accept(self, blob: str, source: "Learner") -> str:
+    def accept(self, blob: str, source: Learner) -> str:
         return ""
 
     def perform(self, effect: effects.Effect) -> inputs.Input | None:

@@ -108,7 +108,7 @@ class LearningRun(Run):
     def tokens(self) -> float:
         return self.manifest.step_tokens * self.server.node.view(self.world.now, with_peers=False).swarm_step
 
-    def finish(self) -> "LearningRun":
+    def finish(self) -> LearningRun:
         self.world.run_until(lambda: self.ended_at is not None, max(one.end for one in self.visits))
         return self
 

@@ -36,7 +36,7 @@ class Mishap:
         return f"{self.kind}{strength}:{who}:{self.begin / HOUR:.3f}-{self.end / HOUR:.3f}"
 
     @classmethod
-    def parse(cls, text: str) -> "Mishap":
+    def parse(cls, text: str) -> Mishap:
         """Read what `str` gives, such as `harm=0.25:1:2-3.5`, in hours."""
         named, who, hours = text.split(":")
         kind, _, strength = named.partition("=")

@@ -94,7 +94,7 @@ class FriendsRun(LearningRun):
         world.like = PARAMETERS
         return world
 
-    def finish(self) -> "FriendsRun":
+    def finish(self) -> FriendsRun:
         def have_all_finished() -> bool:
             return all(one.note_counts.get("finished") for one in self.members)
 

@@ -140,11 +140,11 @@ class Run:
             self.ended_at = self.ended_at or self.world.now
             host.learner.visit.left = self.world.now
 
-    def until(self, hours: float) -> "Run":
+    def until(self, hours: float) -> Run:
         self.world.run(HOUR * hours)
         return self
 
-    def finish(self) -> "Run":
+    def finish(self) -> Run:
         last = max(one.end for one in self.visits)
         self.world.run(last)
         self.world.run_until(lambda: all(one.left is not None for one in self.visits), last + HOUR)

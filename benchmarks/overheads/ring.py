@@ -83,7 +83,7 @@ class _Testbed:
         self._name = 0
 
     @classmethod
-    async def open(cls, peers: int, count: int, mbit: float) -> "_Testbed":
+    async def open(cls, peers: int, count: int, mbit: float) -> _Testbed:
         issuer = Root.create(wall_clock()).appoint(wall_clock())
         transports = []
         for slot in range(peers):

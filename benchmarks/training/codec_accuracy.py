@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from statistics import mean
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -27,8 +27,6 @@ from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.codecs import CODECS
 
 COMMON, SUM, RESIDUAL = Slot(Ref("common")), Slot(Ref("sum")), Slot(Ref("residual"))
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -105,7 +103,7 @@ class Peer:
     def _combine(self, out: Slot, *terms: tuple[float, Ref]) -> None:
         self._perform(Combine("combine", out, terms), Combined)
 
-    def _perform(self, effect: Effect, kind: type[_T]) -> _T:
+    def _perform[T](self, effect: Effect, kind: type[T]) -> T:
         reply = self._engine.perform(effect)  # type: ignore[arg-type]
         assert isinstance(reply, kind), reply
         return reply

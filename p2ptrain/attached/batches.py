@@ -94,7 +94,7 @@ class _Stream(_Wrapper, IterableDataset[Any]):
         yield from islice(self._inner, length)
 
 
-_watches: WeakKeyDictionary[nn.Module, "BatchWatch"] = WeakKeyDictionary()
+_watches: WeakKeyDictionary[nn.Module, BatchWatch] = WeakKeyDictionary()
 
 
 def _on_forward(module: nn.Module, inputs: tuple[Any, ...]) -> None:

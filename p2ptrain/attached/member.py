@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 import msgspec
 import torch
@@ -30,8 +30,6 @@ from p2ptrain.trainer.loop.user_loop import CPU, UserLoop, logger
 from p2ptrain.trainer.process.attach import AttachRequest
 from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.training.precision import map_tensors
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S: Seconds = 0.1
 STATE_S, PROGRESS_S = 5.0, 30.0
@@ -78,7 +76,7 @@ class Attached:
             link.warn("this model's weights were reinitialised from the swarm's seed")
         atexit.register(self.close)
 
-    def _on_all_ranks(self, act: Callable[[], T]) -> T:
+    def _on_all_ranks[T](self, act: Callable[[], T]) -> T:
         """Pass what a call has changed, or its error, to each `Follower`."""
         if self._ranks is None:
             return act()
@@ -141,7 +139,7 @@ class Attached:
             "`p2ptrain export` writes the result; to train again, give `swarm` another name",
         )
 
-    def shard(self, loader: T, batches_per_step: int = 1) -> T:
+    def shard[T](self, loader: T, batches_per_step: int = 1) -> T:
         """Make a `DataLoader` begin elsewhere in its data than other members' do, and return it."""
         batches.shard(loader, self.slot, self.planned * batches_per_step)
         return loader

@@ -38,7 +38,9 @@ class Ranks:
                 )
             time.sleep(0.01)
             arrived = store.add(key, 0)
-        self._group = dist.new_group(backend="gloo", timeout=PATIENCE)
+        group = dist.new_group(backend="gloo", timeout=PATIENCE)
+        assert isinstance(group, dist.ProcessGroup)  # every rank is in it
+        self._group = group
         self._trained = {id(one) for one in net.parameters() if one.requires_grad}
 
     def broadcast(self, message: dict[str, Any] | None = None) -> dict[str, Any]:

@@ -4,15 +4,13 @@ import contextlib
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from typing import BinaryIO, TypeVar, cast
+from typing import BinaryIO, cast
 
 import msgspec
 
 from p2ptrain.bench.interrupts import deferred_interrupts
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.process import messages
-
-T = TypeVar("T")
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -28,7 +26,7 @@ class BaselinePipe:
         self._reading, self._writing = reading, writing
 
     @classmethod
-    def start(cls, stack: contextlib.ExitStack, arguments: Sequence[str]) -> "BaselinePipe":
+    def start(cls, stack: contextlib.ExitStack, arguments: Sequence[str]) -> BaselinePipe:
         """Start Python with these arguments. It does not see Ctrl+C; `stack` kills it."""
         with deferred_interrupts():
             process = subprocess.Popen(
@@ -50,14 +48,14 @@ class BaselinePipe:
         """Make the other end raise P2PTrainError."""
         self.send(Failure(reason))
 
-    def each(self, kind: type[T]) -> Iterator[T]:
+    def each[T](self, kind: type[T]) -> Iterator[T]:
         """Yield messages until the other end is gone."""
         while (body := messages.read_body(self._reading)) is not None:
             with contextlib.suppress(msgspec.ValidationError):
                 raise P2PTrainError(msgspec.msgpack.decode(body, type=Failure).failure)
             yield msgspec.msgpack.decode(body, type=kind)
 
-    def receive(self, kind: type[T]) -> T:
+    def receive[T](self, kind: type[T]) -> T:
         """Return the next message. Raise P2PTrainError if the other end is gone."""
         if (message := next(self.each(kind), None)) is None:
             raise P2PTrainError("training the baseline failed, so there is nothing to compare with")

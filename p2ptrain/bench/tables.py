@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from p2ptrain.sim.speedup import SpeedupResults
 
 
-def speedup_table(figures: "SpeedupResults") -> str:
+def speedup_table(figures: SpeedupResults) -> str:
     def times(factor: float | None) -> str:
         return "—" if factor is None else f"{factor:.2f}"
 

@@ -4,7 +4,6 @@ import contextlib
 import http.client
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -27,7 +26,6 @@ _SAVE_S = 150.0
 """Longer than the daemon waits for its trainer."""
 
 START_HINT = "start it with `p2ptrain start`"
-T = TypeVar("T")
 
 
 class Client:
@@ -141,12 +139,12 @@ class Client:
         with self._request(routes.WATCH, None, every_s + TIMEOUT_S, f"?every={every_s}") as response:
             yield from response
 
-    def _call(self, route: Route[T], body: Struct | None = None, timeout_s: float | None = None) -> T:
+    def _call[T](self, route: Route[T], body: Struct | None = None, timeout_s: float | None = None) -> T:
         with self._request(route, body, timeout_s or TIMEOUT_S) as response:
             return msgspec.json.decode(response.read(), type=route.gives)
 
     @contextlib.contextmanager
-    def _request(
+    def _request[T](
         self, route: Route[T], body: Struct | None, timeout_s: float, query: str = ""
     ) -> Iterator[http.client.HTTPResponse]:
         connection = http.client.HTTPConnection("127.0.0.1", self.endpoint.port, timeout=timeout_s)

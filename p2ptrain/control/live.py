@@ -13,7 +13,7 @@ LINE_BYTES_MAX = 16 * 2**20
 """The first frame is about 1 MB in a swarm of 1,000 peers."""
 
 
-async def watch(endpoint: Endpoint, every_s: float = 1.0) -> AsyncGenerator[Frame, None]:
+async def watch(endpoint: Endpoint, every_s: float = 1.0) -> AsyncGenerator[Frame]:
     """Yield a frame every `every_s` seconds until the daemon stops. The first carries the history.
 
     Args:

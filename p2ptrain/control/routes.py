@@ -3,16 +3,14 @@
 The last segment of a path is the name of its handler in `daemon/control_server.py`.
 """
 
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from msgspec import Struct
 
 from p2ptrain.control import api
 
-T = TypeVar("T")
 
-
-class Route(Struct, Generic[T], frozen=True):
+class Route[T](Struct, frozen=True):
     """One route of the control server.
 
     takes: the type of the JSON request body, if there is one.

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Generic, TypeVar
 
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.finalisation import Finalisation
@@ -13,10 +12,8 @@ from p2ptrain.protocol.types import Seconds
 STEPS_DONE, RESULT_CHOSEN = "local steps done", "best result chosen"
 """The causes of the transitions into the finalisation and out of it."""
 
-P = TypeVar("P", bound=StrEnum)
 
-
-class BaseStrategy(Generic[P]):
+class BaseStrategy[P: StrEnum]:
     """Holds a strategy's phase and progress, and ends its run. Subclasses add `start` and `handle`.
 
     `phases` maps (phase, cause) to the next phase. Finalisation runs in the one that `RESULT_CHOSEN` leaves.

@@ -3,14 +3,12 @@
 import math
 from collections.abc import Callable, Iterable
 from itertools import pairwise
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2ptrain.protocol.effects import Combine, Effect, Send
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot
 from p2ptrain.protocol.types import remember as remember
-
-V = TypeVar("V")
 
 
 class RequestTags:
@@ -73,6 +71,6 @@ def even_ranges(length: int, count: int) -> Ranges:
     return tuple(pairwise(length * at // count for at in range(count + 1))) if count else ()
 
 
-def split_evenly(items: list[V], count: int) -> list[list[V]]:
+def split_evenly[V](items: list[V], count: int) -> list[list[V]]:
     """Split a list into `count` nearly equal parts, omitting empty ones."""
     return [items[start:end] for start, end in even_ranges(len(items), count) if start < end]

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
@@ -21,7 +20,6 @@ WAITING_MAX = 256
 PER_AUTHOR_MAX = 16
 """Queue entries per author, so that one peer cannot crowd out the others (guess)."""
 
-T = TypeVar("T")
 
 RETRY_FIRST_S = 0.5
 RETRY_DOUBLINGS_MAX = 4
@@ -31,7 +29,7 @@ TRIED_MAX = 64
 """Failed offers that are remembered."""
 
 
-class QueuedDownload(Struct, Generic[T]):
+class QueuedDownload[T](Struct):
     """A queued download. `what` is the caller's note of its purpose."""
 
     author: PeerId
@@ -40,7 +38,7 @@ class QueuedDownload(Struct, Generic[T]):
     failures: int = 0
 
 
-class DownloadQueue(Generic[T]):
+class DownloadQueue[T]:
     """A strategy's pending downloads.
 
     Args:

@@ -134,11 +134,11 @@ class Result(Struct, frozen=True):
         return chosen.work if chosen else 0
 
     @classmethod
-    def decode(cls, data: bytes) -> "Result":
+    def decode(cls, data: bytes) -> Result:
         """Read a record. A missing or damaged one reads as empty, and the node fills it again."""
         try:
             return msgspec.msgpack.decode(data, type=cls)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return cls()
 
     def encode(self) -> bytes:

@@ -86,7 +86,7 @@ class DaemonCommands:
     def status(self) -> api.Status:
         return self._reporter.status()
 
-    def watch(self, every_s: Seconds) -> AsyncGenerator[api.Frame, None]:
+    def watch(self, every_s: Seconds) -> AsyncGenerator[api.Frame]:
         return self._watch_feed.frames(every_s)
 
     def metrics(self) -> str:

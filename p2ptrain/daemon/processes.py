@@ -49,7 +49,7 @@ def is_started_by(pid: int, started: int) -> bool:
     """Return whether `pid` is `started` or a descendant, as Python in a Windows venv is."""
     try:
         return pid == started or any(one.pid == pid for one in psutil.Process(started).children(True))
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return False
 
 

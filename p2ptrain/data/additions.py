@@ -105,7 +105,7 @@ def read_request(text: str) -> Additions:
     try:
         packed = base64.b32decode(letters + "=" * (-len(letters) % 8))
         additions = msgspec.msgpack.decode(unpacker.decompress(packed, BYTES_MAX), type=Additions)
-    except (ValueError, zlib.error, msgspec.DecodeError, RecursionError):
+    except ValueError, zlib.error, msgspec.DecodeError, RecursionError:
         additions = None
     if additions is None or not unpacker.eof:
         raise ConfigError(

@@ -109,7 +109,7 @@ class DialectConfig(OwnFilesConfig):
         check_range("header", self.header or 0, 0, 10_000)
         try:
             b"a".decode(self.encoding or "ascii", "replace")
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             hint = "try cp1250, cp1251, cp1252, shift_jis, gbk, big5 or cp949"
             raise ManifestError(f"there is no encoding `{clean(self.encoding)}`", hint) from None
 

@@ -54,7 +54,7 @@ def fitted(line: str) -> str:
     """Wrap a line at words if stderr is a terminal."""
     try:
         return wrapped(line, os.get_terminal_size(sys.stderr.fileno()).columns)
-    except (AttributeError, OSError, ValueError):  # a pipe, or pythonw on Windows
+    except AttributeError, OSError, ValueError:  # a pipe, or pythonw on Windows
         return line
 
 

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import TypeVar
 from unicodedata import east_asian_width
 
 import msgspec
@@ -13,12 +12,10 @@ from p2ptrain.membership.credit.table import CreditRow, Figures, OwnCredit
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol.types import clean
 
-T = TypeVar("T")
-
 CELL_CHARS_MAX = 2000
 
 
-def evenly_spaced(rows: Sequence[T], count: int) -> tuple[T, ...]:
+def evenly_spaced[T](rows: Sequence[T], count: int) -> tuple[T, ...]:
     """Return the `count` rows to show if there are more, including the first and the last."""
     if len(rows) <= count:
         return tuple(rows)

@@ -52,7 +52,7 @@ def has_audience_grown(folder: SwarmFolder, manifest: Manifest, state: SwarmStat
         return False
     try:
         return int(portable.retry_while_locked((folder.path / FILE).read_bytes)) < openings(state)
-    except (OSError, ValueError):  # asking once more does no harm
+    except OSError, ValueError:  # asking once more does no harm
         return True
 
 

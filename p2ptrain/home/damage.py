@@ -170,7 +170,7 @@ def _inventory(folder: SwarmFolder) -> list[str] | None:
         )
     except FileNotFoundError:
         return []
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -224,6 +224,6 @@ def _state_of(folder: SwarmFolder, kind: Lasting, name: str) -> str:
         return "whole" if has_moved or _has_come_back(file) else "missing"
     except OSError:  # another program has it open, or its reader explains that
         return "whole"
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return "damaged"
     return "whole"

@@ -93,6 +93,6 @@ class Decisions:
         try:
             signed = sign_state(root, merged, theirs, NO_TIME)
             read_state(self._root_key, signed)
-        except (ConfigError, RemoteProtocolError):  # together they overfill a list
+        except ConfigError, RemoteProtocolError:  # together they overfill a list
             return received
         return signed

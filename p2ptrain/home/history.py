@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Generic, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -57,7 +56,6 @@ CLOSE_S = 10.0
 CORRUPTION_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """The file is damaged or has another schema. Other errors come from the disk or another program."""
 
-T = TypeVar("T", bound=Struct)
 
 HistoryEntry = Point | Turn | Sighting
 
@@ -114,7 +112,7 @@ class PresenceTracker:
         ) or samples > growth * last.samples
 
 
-class StructTable(Generic[T]):
+class StructTable[T: Struct]:
     """Stores structs as rows, with a column per field. A missing column reads as its field's default.
 
     Methods raise sqlite3.Error if the table is damaged or has another schema.
@@ -282,7 +280,7 @@ def read_sightings(folder: Path) -> list[Sighting]:
     return _read(folder, _SIGHTINGS)
 
 
-def _read(folder: Path, table: StructTable[T], *, or_empty: bool = False) -> list[T]:
+def _read[T: Struct](folder: Path, table: StructTable[T], *, or_empty: bool = False) -> list[T]:
     path = folder / FILE
     if not path.exists():
         if or_empty:

@@ -155,7 +155,7 @@ def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Diverge
             if effects_digest(effects) != entry.effects:
                 divergences.append(Divergence(count, entry.now, type(entry.event).__name__))
             count += 1
-    except (StopIteration, msgspec.DecodeError):
+    except StopIteration, msgspec.DecodeError:
         raise ConfigError(f"{path} is not a journal, or is from another version") from None
     return count, divergences
 

@@ -10,7 +10,7 @@ Fetched weights are the result until this member has caught up by itself.
 import logging
 import shutil
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -25,7 +25,6 @@ from p2ptrain.system import durable, portable
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PARTS_MAX = 256
 
@@ -49,7 +48,7 @@ class Standing(Struct, frozen=True, array_like=True):
     is_final: bool = False
     work: Natural = 0
 
-    def is_ahead_of(self, other: "Standing") -> bool:
+    def is_ahead_of(self, other: Standing) -> bool:
         """Return whether this member's model should replace the other's. A final one is never replaced."""
         if self.rollbacks != other.rollbacks:
             return self.rollbacks > other.rollbacks
@@ -91,7 +90,7 @@ def downloads(folder: SwarmFolder) -> Path:
     return folder.blobs.with_name("fetched")
 
 
-def _read(file: Path, kind: type[T]) -> T | None:
+def _read[T](file: Path, kind: type[T]) -> T | None:
     try:
         return durable.read(file, kind, msgspec.msgpack)
     except OSError:

@@ -104,7 +104,7 @@ def _edited(path: Path, name: str, value: Any) -> bytes:
     data = read_file(path)
     try:
         document = tomlkit.parse(data.decode() or HEAD)
-    except (UnicodeDecodeError, TOMLKitError):
+    except UnicodeDecodeError, TOMLKitError:
         return data
     *tables, last = name.split(".")
     table: Any = document

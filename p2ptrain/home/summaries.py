@@ -68,7 +68,7 @@ class SummaryStore:
     def _stored(self) -> list[bytes]:
         try:
             return msgspec.msgpack.decode(read_private(self.path / "entries"), type=list[bytes])
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return []
 
     def file_of(self, summary: Piece) -> Path:

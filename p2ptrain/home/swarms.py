@@ -44,7 +44,6 @@ import shutil
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -74,8 +73,6 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean, peer_from_text, peer_text, short
 from p2ptrain.system import durable
-
-T = TypeVar("T")
 
 VOTES, OWN_VOTES = "votes", "own-votes"
 """The daemon writes the first file and commands the second, so that neither loses the other's votes."""
@@ -324,7 +321,7 @@ class SwarmFolder:
         path = self.path / "claim"
         try:
             return decode_invite(_read(path).decode()) if path.exists() else None
-        except (InviteError, UnicodeDecodeError):
+        except InviteError, UnicodeDecodeError:
             return None
 
     # -- writing -------------------------------------------------------------------------------------
@@ -584,14 +581,14 @@ def _read(path: Path) -> bytes:
         return read_private(path)
 
 
-def _decode(path: Path, type_: type[T]) -> T:
+def _decode[T](path: Path, type_: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(_read(path), type=type_)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise ConfigError(f"{path} is damaged", "restore it from a backup, or join the swarm again") from None
 
 
-def _load(path: Path, decode: Callable[[bytes], T]) -> T:
+def _load[T](path: Path, decode: Callable[[bytes], T]) -> T:
     """Read a file of keys or certificates, and name it if it is damaged."""
     data = _read(path)
     try:

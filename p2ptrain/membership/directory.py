@@ -89,11 +89,11 @@ class Bucket:
         """A lower bound on `ContactRecord.seen`."""
         self._hash: bytes | None = None
 
-    def plus(self, peer: PeerId, record: ContactRecord) -> "Bucket":
+    def plus(self, peer: PeerId, record: ContactRecord) -> Bucket:
         """Return a copy with one record added or replaced."""
         return Bucket({**self.records, peer: record}, min(self.oldest, record.seen))
 
-    def minus(self, gone: Collection[PeerId]) -> "Bucket":
+    def minus(self, gone: Collection[PeerId]) -> Bucket:
         """Return a copy without these members."""
         records = {peer: record for peer, record in self.records.items() if peer not in gone}
         return Bucket(records, min((record.seen for record in records.values()), default=float("inf")))
@@ -113,7 +113,7 @@ EMPTY = Bucket({}, float("inf"))
 class Directory:
     """This node's records, optionally initialised as a copy of `start`."""
 
-    def __init__(self, start: "Directory | None" = None) -> None:
+    def __init__(self, start: Directory | None = None) -> None:
         self._buckets: list[Bucket] = list(start._buckets) if start else [EMPTY] * BUCKETS_MAX
         self._hashes: dict[int, list[bytes]] = {}
         """Caches `hashes` until the next change."""
@@ -289,9 +289,9 @@ class Members:
     def __len__(self) -> int:
         return len(self.order)
 
-    def plus(self, *peers: PeerId) -> "Members":
+    def plus(self, *peers: PeerId) -> Members:
         more = [peer for peer in peers if peer not in self.index]
         return Members((*self.order, *more)) if more else self
 
-    def minus(self, peers: Collection[PeerId]) -> "Members":
+    def minus(self, peers: Collection[PeerId]) -> Members:
         return Members(peer for peer in self.order if peer not in peers) if peers else self

@@ -128,6 +128,6 @@ def _text_of(record: Any, field: str, chat: Chat) -> str:
         return chat([asked, {"role": "assistant", "content": texts[-1]}]) or "\n".join(texts)
     try:
         turns = [{"role": str(one["role"]), "content": one["content"] + ""} for part in parts for one in part]
-    except (TypeError, KeyError):
+    except TypeError, KeyError:
         return ""
     return chat(turns) or "\n".join(f"{one['role']}: {one['content']}" for one in turns)

@@ -64,7 +64,7 @@ def _is_usable(copy: Path) -> bool:
     return is_whole and len(values) > 0 and bool(np.isfinite(values).all())
 
 
-def _trained_values(copy: Path) -> "Values":
+def _trained_values(copy: Path) -> Values:
     """Decode a file of `trainer/weights/packing.py` without torch."""
     import numpy as np
 

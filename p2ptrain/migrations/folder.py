@@ -42,7 +42,7 @@ def refuse_later(path: Path) -> None:
 def _version(path: Path) -> int:
     try:
         return int(portable.retry_while_locked((path / FILE).read_bytes))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -100,13 +100,13 @@ class ImageSpec:
 def image_task(
     name: str,
     spec: Callable[[Any], ImageSpec],
-    data: Callable[[Any, str], "Dataset[Any]"],
+    data: Callable[[Any, str], Dataset[Any]],
     config: type[ImageConfig],
 ) -> Task:
     """Build a task whose `data` returns uint8 images of shape (channels, size, size) with int64 labels."""
 
     @lru_cache(maxsize=1)
-    def test_set(cfg: Any) -> "Dataset[Any]":
+    def test_set(cfg: Any) -> Dataset[Any]:
         return data(cfg, "test")
 
     def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
@@ -247,7 +247,7 @@ def classify_file(net: nn.Module, spec: ImageSpec, path: str) -> str:
     return format_predictions(class_probabilities(net, spec, image.unsqueeze(0))[0], spec.names())
 
 
-def classify_random_example(net: nn.Module, spec: ImageSpec, examples: "Dataset[Any]") -> str:
+def classify_random_example(net: nn.Module, spec: ImageSpec, examples: Dataset[Any]) -> str:
     """Draw a random example, followed by the predictions and the true label."""
     image, label = examples[int(torch.randint(len(examples), ()))]  # type: ignore[arg-type]
     predictions = format_predictions(class_probabilities(net, spec, image.unsqueeze(0))[0], spec.names())

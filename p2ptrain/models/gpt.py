@@ -221,7 +221,8 @@ class LlamaBlock(nn.Module):
         if cache is not None:
             cache[self] = keys, values
         mixed = scaled_dot_product_attention(queries, keys, values, is_causal=not past)
-        hidden = hidden + self.self_attn["o_proj"](mixed.transpose(1, 2).flatten(2))
+        attended: Tensor = self.self_attn["o_proj"](mixed.transpose(1, 2).flatten(2))
+        hidden = hidden + attended
         normed = _normed(self.post_attention_layernorm, hidden)
         added: Tensor = self.mlp["down_proj"](
             silu(self.mlp["gate_proj"](normed)) * self.mlp["up_proj"](normed)

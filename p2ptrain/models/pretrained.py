@@ -213,7 +213,7 @@ def has_plain_head(net: Any) -> bool:
         return False
     try:
         return torch.equal(head(net.get_decoder()(**given).last_hidden_state), net(**given).logits)
-    except (AttributeError, TypeError, ValueError, RuntimeError):  # its parts are arranged otherwise
+    except AttributeError, TypeError, ValueError, RuntimeError:  # its parts are arranged otherwise
         return False
 
 
@@ -223,7 +223,7 @@ def _separates_examples(net: Any) -> bool:
     positions = torch.tensor([[0, 1, 0, 1]], device=net.device)
     try:
         one, other = (net(**_probe(net, [at, at + 1, 5, 6]), position_ids=positions) for at in (7, 9))
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return False
     return torch.equal(one.logits[0, 2:], other.logits[0, 2:])
 
@@ -238,7 +238,7 @@ def _takes_masks(net: Any) -> bool:
     positions = torch.tensor([[0, 1, 1]], device=net.device)
     try:
         masked = net(**_probe(net, [5, 7, 6]), position_ids=positions, attention_mask=mask).logits[0, -1]
-    except (TypeError, ValueError, RuntimeError, IndexError):
+    except TypeError, ValueError, RuntimeError, IndexError:
         return False
     plain = net(**_probe(net, [5, 6])).logits[0, -1]
     return bool((masked - plain).norm() <= ROUNDING * plain.norm())

@@ -41,7 +41,7 @@ class WidenedLinear(nn.Linear):
             # A model writes one token at a time. That is five times faster in 16 bits (measured).
             product = linear(input.to(self.weight.dtype), self.weight).to(input.dtype)
         else:
-            product = _Product.apply(input, self.weight)  # type: ignore[no-untyped-call]
+            product = _Product.apply(input, self.weight)
         return product if self.bias is None else product + self.bias
 
 

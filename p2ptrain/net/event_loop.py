@@ -5,11 +5,9 @@ import contextlib
 from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import Executor, Future
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from p2ptrain.protocol.types import Seconds
-
-T = TypeVar("T")
 
 
 def loop_time() -> Seconds:
@@ -37,7 +35,7 @@ class Background:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -60,7 +58,7 @@ class Background:
             await asyncio.wait(self._tasks)
 
 
-def in_daemon_thread(work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+def in_daemon_thread[T](work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
     """Like `asyncio.to_thread`, but a hung driver or disk cannot block exit."""
     return asyncio.get_running_loop().run_in_executor(_DaemonThreadExecutor(), work, *args)
 

@@ -223,7 +223,7 @@ class RecordCipher:
         try:
             content = msgspec.msgpack.decode(self._cipher.decrypt(nonce, sealed, DOMAIN), type=_RecordContent)
             hosts = [str(ipaddress.ip_address(host)) for host in content.hosts]
-        except (InvalidTag, ValueError):  # msgspec and ipaddress raise ValueError too
+        except InvalidTag, ValueError:  # msgspec and ipaddress raise ValueError too
             return None
         if abs(now.timestamp() - content.made) > AGE_MAX_S or not is_peer_port(content.port):
             return None

@@ -9,7 +9,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from aiohttp import web
 from msgspec import Struct
@@ -67,8 +67,6 @@ WRITE_BYTES = 64 * limits.KIB
 
 REFUSAL_BYTES_MAX = 1024
 """Room for the body of an aiohttp error response."""
-
-_T = TypeVar("_T")
 
 
 class LinkSpeed(Struct, frozen=True):
@@ -225,7 +223,7 @@ async def _time_upload(requester: Requester, peer: PeerId, size: int) -> Seconds
     return loop_time() - started
 
 
-async def _together(work: list[Coroutine[Any, Any, _T]]) -> list[_T]:
+async def _together[T](work: list[Coroutine[Any, Any, T]]) -> list[T]:
     """Run requests at once. None outlives the failure of another."""
     tasks = [asyncio.create_task(one) for one in work]
     try:

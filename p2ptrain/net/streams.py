@@ -139,7 +139,7 @@ class StreamReader:
         self._left = 0
         self._ended = False
 
-    async def __aenter__(self) -> "StreamReader":
+    async def __aenter__(self) -> StreamReader:
         return self
 
     async def __aexit__(self, *_: object) -> None:

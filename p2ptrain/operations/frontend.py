@@ -50,7 +50,7 @@ class Frontend:
     def waiting(self, what: str, *, at_once: bool) -> AbstractContextManager[Activity]:
         return nullcontext(Activity(what))
 
-    def turn_to(self, folder: "SwarmFolder") -> None:
+    def turn_to(self, folder: SwarmFolder) -> None:
         """Note the swarm that an operation is about."""
 
     def has_named_data(self) -> bool:

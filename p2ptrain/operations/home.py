@@ -18,7 +18,7 @@ RESTART_S = 20.0
 """How long to wait for a daemon that restarts for a change to its swarm."""
 
 
-def find_swarm(home: Home, name: str | None) -> "SwarmFolder":
+def find_swarm(home: Home, name: str | None) -> SwarmFolder:
     """Return the named swarm, or the one joined last. Raise ConfigError if there is no unique match."""
     from p2ptrain.home.swarms import Swarms
 
@@ -32,7 +32,7 @@ def connect(home: Home) -> Client:
     return Client(home.control)
 
 
-def daemon_status(home: Home, folder: "SwarmFolder | None" = None) -> Status | None:
+def daemon_status(home: Home, folder: SwarmFolder | None = None) -> Status | None:
     """Return the daemon's status, or None if it does not reply or runs a swarm other than `folder`."""
     try:
         status = connect(home).status()
@@ -41,14 +41,14 @@ def daemon_status(home: Home, folder: "SwarmFolder | None" = None) -> Status | N
     return status if folder is None or status.swarm.id == folder.swarm.hex() else None
 
 
-def notify_daemon(home: Home, folder: "SwarmFolder") -> None:
+def notify_daemon(home: Home, folder: SwarmFolder) -> None:
     """Have the daemon announce a change to the swarm. Raise ControlError if it is outdated or stuck."""
     if daemon_status(home, folder) is None:
         say(f"members will be notified when you run `p2ptrain start {folder.path.name[:8]}`")
         return
     try:
         connect(home).reload()
-    except (NoAnswerError, NotRunningError):  # it may be restarting for the previous change
+    except NoAnswerError, NotRunningError:  # it may be restarting for the previous change
         poll(lambda: daemon_status(home, folder), RESTART_S)
         connect(home).reload()
     detail("online members are being notified; the rest will be when they reconnect")
@@ -63,7 +63,7 @@ def node_identity(home: Home) -> tuple[str, str]:
     return load_config(home.config).name or nickname(peer), peer_text(peer)
 
 
-def settings_or_defaults(home: Home) -> "Config":
+def settings_or_defaults(home: Home) -> Config:
     """Return the user's settings, for a command that can do without them. `start` reports any error."""
     from p2ptrain.home.config import Config, load_config
 

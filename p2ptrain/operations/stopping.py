@@ -60,12 +60,12 @@ def already_running(running: Status) -> str:
     return f"already running ({details}) in the swarm `{running.swarm.name}`"
 
 
-def how_to_switch(wanted: "SwarmFolder") -> str:
+def how_to_switch(wanted: SwarmFolder) -> str:
     name = wanted.manifest().name
     return f"to switch to `{name}`: `p2ptrain stop`, then `p2ptrain start {wanted.path.name[:8]}`"
 
 
-def refuse_to_switch(running: Status, wanted: "SwarmFolder", hint: str = "") -> None:
+def refuse_to_switch(running: Status, wanted: SwarmFolder, hint: str = "") -> None:
     """Raise P2PTrainError if the daemon runs another swarm."""
     if wanted.swarm.hex() != running.swarm.id:
         raise P2PTrainError(

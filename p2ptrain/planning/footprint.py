@@ -84,7 +84,7 @@ class Footprint(Struct, frozen=True, kw_only=True):
         attention = 7 * self.layers * self.attention_width * self.context
         return (4 if self.adapters else 6) * self.in_products + attention
 
-    def within(self, room_bytes: float) -> "Footprint":
+    def within(self, room_bytes: float) -> Footprint:
         """Decide the bits of a frozen base as a member with this much memory does."""
         is_too_large = self._base_value_bytes * self.parameters > pretrained.BASE_SHARE * room_bytes
         return replace(self, bits=self.bits or (4 if is_too_large else 16))

@@ -62,7 +62,7 @@ class Group(Struct, frozen=True):
         return ceil(self.people * min(1.0, self.hours / self.apart))
 
     @property
-    def counted(self) -> "Group":
+    def counted(self) -> Group:
         """The part of a crowd that a plan counts on."""
         return replace(self, people=min(self.people, int(AT_ONCE_MAX * max(1.0, self.apart / self.hours))))
 

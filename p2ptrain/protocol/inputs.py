@@ -191,7 +191,7 @@ class Evaluated(Input, frozen=True):
     differences: tuple[float, ...] = ()
     answers: tuple[float, ...] = ()
 
-    def believable(self) -> "Evaluated":
+    def believable(self) -> Evaluated:
         """Replace values that peers would reject: losses with inf, and accuracies with NaN."""
         losses = [loss if abs(loss) <= limits.ABSOLUTE_NUMBER_MAX else inf for loss in self.losses]
         accuracies = [share if 0 <= share <= 1 else nan for share in self.accuracies]
@@ -439,7 +439,7 @@ class Metered(Input, frozen=True, tag="_Metered"):
     def is_spent(self) -> bool:
         return bool(self.ends_at) and not self.left_bytes
 
-    def differs_from(self, told: "Metered") -> bool:
+    def differs_from(self, told: Metered) -> bool:
         """Return whether this is worth an input, each of which goes into the journal."""
         if (self.day_bytes, self.ends_at, self.is_spent) != (told.day_bytes, told.ends_at, told.is_spent):
             return True

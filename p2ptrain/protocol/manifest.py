@@ -264,7 +264,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Which members have the labels in vertical training."""
         return "all" if self.strategy_config.get("answers") == "all" else "one"
 
-    def alone(self) -> "Manifest":
+    def alone(self) -> Manifest:
         """Return the manifest for a single-computer baseline, which needs the labels."""
         if not self.by_columns:
             return self

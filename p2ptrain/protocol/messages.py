@@ -3,7 +3,7 @@
 A strategy's own messages are numbered from `STRATEGY_KIND_FIRST`.
 """
 
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, ClassVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -11,8 +11,6 @@ from msgspec import Meta, Struct
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.types import BlobId, PeerId
-
-T = TypeVar("T")
 
 Natural = Annotated[int, Meta(ge=0, le=2**53)]
 Number = Annotated[float, Meta(ge=-limits.ABSOLUTE_NUMBER_MAX, le=limits.ABSOLUTE_NUMBER_MAX)]
@@ -42,11 +40,11 @@ ShortName = Annotated[bytes, Meta(min_length=TAG_BYTES, max_length=TAG_BYTES)]
 STRATEGY_KIND_FIRST = 32
 
 
-def decode(data: bytes, kind: type[T], what: str = "its message") -> T:
+def decode[T](data: bytes, kind: type[T], what: str = "its message") -> T:
     """Decode a peer's msgpack that has no envelope. Raises RemoteProtocolError if it is malformed."""
     try:
         return msgspec.msgpack.decode(data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise RemoteProtocolError(Offence.MALFORMED, f"{what} cannot be read") from None
 
 

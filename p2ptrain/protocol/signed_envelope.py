@@ -15,7 +15,7 @@ import struct
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from functools import cache
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -34,7 +34,6 @@ _BODY_AT = _HEAD.size + _SIGNATURE_BYTES
 ENVELOPE_BYTES = _BODY_AT + _ORDER.size
 """The size of everything that precedes the message."""
 
-M = TypeVar("M", bound=Message, covariant=True)
 
 _WINDOW_MASK = (1 << limits.REPLAY_WINDOW) - 1
 
@@ -120,7 +119,7 @@ def all_finite(value: Any) -> bool:
     return True
 
 
-class Verified(Struct, Generic[M], frozen=True, gc=False):
+class Verified[M: Message](Struct, frozen=True, gc=False):
     """A message whose signature, structure and values have been checked.
 
     raw: the envelope as received, for forwarding.
@@ -132,7 +131,7 @@ class Verified(Struct, Generic[M], frozen=True, gc=False):
     sequence: int
     message: M
     raw: bytes
-    carried: tuple["Verified[Any]", ...] = ()
+    carried: tuple[Verified[Any], ...] = ()
 
 
 StatementCache = OrderedDict[bytes, Verified[Message]]

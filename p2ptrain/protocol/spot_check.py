@@ -37,7 +37,7 @@ class SpotCheck(Effect, frozen=True):
     claims: tuple[Claim, ...]
     controls: int
 
-    def with_slots(self, slot_of: Callable[[PeerId], int | None]) -> "SpotCheck":
+    def with_slots(self, slot_of: Callable[[PeerId], int | None]) -> SpotCheck:
         return replace(self, claims=tuple(replace(one, slot=slot_of(one.peer)) for one in self.claims))
 
 

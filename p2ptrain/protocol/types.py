@@ -6,12 +6,9 @@ import struct
 import unicodedata
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import NewType, TypeVar
+from typing import NewType
 
 from p2ptrain.protocol import limits
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 PeerId = NewType("PeerId", bytes)
 """A peer's 32-byte Ed25519 public key."""
@@ -108,7 +105,7 @@ def clean(text: str, chars_max: int = limits.NAME_CHARS_MAX) -> str:
     return "".join(c if c.isprintable() else "·" for c in normal)
 
 
-def remember(recent: dict[K, V], key: K, value: V, limit: int) -> None:
+def remember[K, V](recent: dict[K, V], key: K, value: V, limit: int) -> None:
     """Store a value as the newest entry, and evict the oldest beyond `limit`."""
     recent.pop(key, None)
     recent[key] = value

@@ -56,7 +56,7 @@ class Faults(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     until_s: Seconds = float("inf")
     role: str = ""
 
-    def cleared(self) -> "Faults":
+    def cleared(self) -> Faults:
         """Return the faults that remain after `until_s`: delays and liars, but no failures."""
         return replace(self, loss=0.0, duplicate=0.0, reorder=0.0, churn=0.0, partition=0.0, clock_jumps=0.0)
 

@@ -4,8 +4,6 @@ Timeouts, pacing and budgets all follow from the sizes that a trainer reports, s
 Positions in the weights, such as `numbers` and ranges, stay true.
 """
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from p2ptrain.protocol import limits
@@ -14,10 +12,8 @@ from p2ptrain.protocol.inputs import Encoded, Input, Published, TrainerReady
 LIKE_MAX = 2 * 10**9
 """The weights of a larger model and their momentum would not fit in a blob."""
 
-_Reply = TypeVar("_Reply", bound=Input)
 
-
-def enlarged(reply: _Reply, scale: float) -> _Reply:
+def enlarged[Reply: Input](reply: Reply, scale: float) -> Reply:
     """Return a trainer's reply as it would be for a model with `scale` times the parameters."""
 
     def charged(size_bytes: int) -> int:

@@ -187,7 +187,7 @@ class TorchLearner:
     def step(self) -> int:
         return self._engine.step
 
-    def step_pipeline(self, pipeline: "Sequence[tuple[TorchLearner, Stage]]") -> list[Trained]:
+    def step_pipeline(self, pipeline: Sequence[tuple[TorchLearner, Stage]]) -> list[Trained]:
         parts = [learner._part(stage) for learner, stage in pipeline]
         begun = [part for part in parts if part is not None]
         before = [part.loss_sum for part in begun]

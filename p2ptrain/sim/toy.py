@@ -193,7 +193,7 @@ class ToyLearner:
     def step(self) -> int:
         return self._step
 
-    def step_pipeline(self, pipeline: "Sequence[tuple[ToyLearner, Stage]]") -> list[Trained]:
+    def step_pipeline(self, pipeline: Sequence[tuple[ToyLearner, Stage]]) -> list[Trained]:
         """Move each stage's layers towards the bias of the first stage, which supplies the examples."""
         taken: list[Trained] = []
         for learner, stage in pipeline:

@@ -72,13 +72,13 @@ class Learner(Protocol):
     def ready(self) -> TrainerReady:
         """Load the last checkpoint."""
 
-    def accept(self, blob: BlobId, source: "Learner") -> str:
+    def accept(self, blob: BlobId, source: Learner) -> str:
         """Copy and validate another learner's blob. Return why it is refused, or an empty string."""
 
     def perform(self, effect: Effect) -> Input | None:
         """Perform one effect and return its reply, if any."""
 
-    def step_pipeline(self, pipeline: "Sequence[tuple[Any, Stage]]") -> list[Trained]:
+    def step_pipeline(self, pipeline: Sequence[tuple[Any, Stage]]) -> list[Trained]:
         """Take one step in a pipeline that starts with this learner, and return each stage's result.
 
         A non-finite loss means that the stage diverged, which ends the pipeline.

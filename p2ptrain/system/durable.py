@@ -13,7 +13,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import Random
 from types import ModuleType
-from typing import TypeVar
 
 import msgspec
 
@@ -26,13 +25,10 @@ PRIVATE_FOLDER, USUAL_FOLDER = 0o700, 0o777
 _names = Random()
 
 
-_T = TypeVar("_T")
-
-
-def read(path: Path, kind: type[_T], codec: ModuleType = msgspec.json) -> _T | None:
+def read[T](path: Path, kind: type[T], codec: ModuleType = msgspec.json) -> T | None:
     """Return None if the file is missing. A damaged one raises OSError, as an unreadable one does."""
     try:
-        value: _T = codec.decode(portable.retry_while_locked(path.read_bytes), type=kind)
+        value: T = codec.decode(portable.retry_while_locked(path.read_bytes), type=kind)
     except FileNotFoundError:
         return None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

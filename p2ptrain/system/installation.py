@@ -53,7 +53,7 @@ ZOO_TASKS = (
 TORCH_INDEX = "https://download.pytorch.org/whl/"
 
 _PYTHON = "3.14"
-"""The newest that is tested. Left to itself, uv may take one for which torch has no wheel yet."""
+"""As in `.python-version`. Left to itself, uv may take one for which Triton has no wheel on Windows."""
 
 _SERVER = "server"
 """The folder of the repository from which a server is installed."""
@@ -70,7 +70,7 @@ Installer = Literal["uv tool", "pipx", "uv pip", "pip"]
 # -- for a newcomer ----------------------------------------------------------------------------------
 
 
-def extras_for(manifest: "Manifest") -> tuple[str, ...]:
+def extras_for(manifest: Manifest) -> tuple[str, ...]:
     """Return the extras without which nobody can train in this swarm."""
     model = manifest.task_config.get("model", "resnet50" if manifest.task == "imagenet_synthetic" else "")
     if manifest.task in ("text", "pictures"):
@@ -123,7 +123,7 @@ def origin() -> dict[str, Any]:
     """Return the installer's record of where p2ptrain came from (PEP 610), or an empty dict."""
     try:
         return dict(json.loads(metadata.distribution(NAME).read_text("direct_url.json") or "{}"))
-    except (metadata.PackageNotFoundError, TypeError, ValueError):
+    except metadata.PackageNotFoundError, TypeError, ValueError:
         return {}
 
 
@@ -180,7 +180,7 @@ def _remote_of(clone: Path) -> str:
         if (common := git / "commondir").exists():
             git /= common.read_text(encoding="utf-8").strip()
         config = (git / "config").read_text(encoding="utf-8")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     remotes = dict(re.findall(r'^\[remote "(.+)"\][^\[]*?^\s*url\s*=\s*(\S+)', config, re.MULTILINE))
     return str(remotes.get("origin") or next(iter(remotes.values()), ""))
@@ -351,7 +351,7 @@ def _added_with(prefix: Path) -> list[str]:
     """Return the `--with` options of a uv tool, such as a package with the user's own task."""
     try:
         listed = tomllib.loads((prefix / "uv-receipt.toml").read_text(encoding="utf-8"))["tool"]
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return []
     words = []
     for one in listed.get("requirements", ()):

@@ -2,14 +2,11 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 POLL_INTERVAL_S = 0.1
 
-T = TypeVar("T")
 
-
-def poll(condition: Callable[[], T], timeout_s: float) -> T:
+def poll[T](condition: Callable[[], T], timeout_s: float) -> T:
     """Call `condition` until its result is true or the time is up, and return the last result."""
     deadline = time.monotonic() + timeout_s
     while not (result := condition()) and time.monotonic() < deadline:

@@ -8,9 +8,6 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 NO_WINDOW = 0x0800_0000 if sys.platform == "win32" else 0
 """CREATE_NO_WINDOW, for `creationflags`. The child gets a hidden console of its own."""
@@ -21,7 +18,7 @@ OWN_GROUP = 0x0200 if sys.platform == "win32" else 0
 WAITS_S = (0.005, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8) if sys.platform == "win32" else ()
 
 
-def retry_while_locked(action: Callable[[], T]) -> T:
+def retry_while_locked[T](action: Callable[[], T]) -> T:
     for wait_s in WAITS_S:
         try:
             return action()

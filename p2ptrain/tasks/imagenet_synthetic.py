@@ -73,7 +73,7 @@ def spec(cfg: Config) -> ImageSpec:
     return ImageSpec(cfg.size, cfg.classes, lambda: names)
 
 
-def data(cfg: Config, split: str) -> "Dataset[tuple[torch.Tensor, ...]] | RandomImages":
+def data(cfg: Config, split: str) -> Dataset[tuple[torch.Tensor, ...]] | RandomImages:
     if not cfg.examples:
         return RandomImages(IMAGENET[split], cfg.size, cfg.classes, seed=int(split == "test"))
     count = cfg.examples if split == "train" else max(1, cfg.examples // TRAIN_PER_TEST)

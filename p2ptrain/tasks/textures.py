@@ -195,7 +195,7 @@ def _equalised(planes: images.Bytes) -> images.Bytes:
     """Normalise a patch's mean and standard deviation. A flat patch stays flat."""
     scale = TARGET_STD / max(float(planes.std(dtype=np.float64)), 1.0)
     levels = (planes - np.float32(planes.mean())) * np.float32(scale) + np.float32(TARGET_MEAN)
-    return levels.clip(0, 255).round().astype(np.uint8)
+    return np.asarray(levels.clip(0, 255).round(), np.uint8)
 
 
 def find() -> Path:

@@ -23,7 +23,7 @@ class DataRecord(Struct, frozen=True):
 def read(folder: Path) -> DataRecord:
     try:
         return msgspec.json.decode(portable.retry_while_locked((folder / FILE).read_bytes), type=DataRecord)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return DataRecord()
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar, assert_never
+from typing import Any, assert_never
 
 import msgspec
 import torch
@@ -55,7 +55,6 @@ from p2ptrain.trainer.weights.evaluate import Score, difference_error
 from p2ptrain.trainer.weights.local import ModelWeights
 from p2ptrain.trainer.weights.store import WeightStore, storage_device
 
-_T = TypeVar("_T")
 _SLOT = "slot/"
 
 Job = Callable[[], Outcome | None]
@@ -523,7 +522,7 @@ class Engine:
                 self.weights.refs.put(slot, state.tensors[name].to(self.weights.home))
 
 
-def _or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
+def _or_failed[T](effect: TrainerEffect, act: Callable[[], T]) -> T | inputs.LearnFailed:
     """Call `act`, turning an expected error into a `LearnFailed` reply."""
     try:
         return act()

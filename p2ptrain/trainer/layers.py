@@ -138,7 +138,7 @@ def _are_same(now: Any, before: Any) -> bool:
     """Return whether two collections hold the same objects."""
     if isinstance(now, dict):
         return now.keys() == before.keys() and all(now[name] is before[name] for name in now)
-    return len(now) == len(before) and all(map(operator.is_, now, before))
+    return len(now) == len(before) and all(map(operator.is_, now, before, strict=True))
 
 
 @contextmanager

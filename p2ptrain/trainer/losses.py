@@ -69,7 +69,7 @@ def next_token(
         if torch.is_grad_enabled():
             ids, trained = rows or (None, weight)
             total = lean.gradient if lean else None
-            return _NextToken.apply(hidden, trained, targets, values, total, ids), targets[:0]  # type: ignore[no-untyped-call]
+            return _NextToken.apply(hidden, trained, targets, values, total, ids), targets[:0]
         found = []
         for part in _chunks(hidden, weight):
             logits = hidden[part] @ values.T

@@ -23,7 +23,7 @@ class Room(NamedTuple):
     memory_bytes: int
 
     @classmethod
-    def of(cls, device: torch.device, setup: Setup) -> "Room":
+    def of(cls, device: torch.device, setup: Setup) -> Room:
         """The memory ignores what other programs hold, so that the same computer always decides alike."""
         precision = fastest_precision(device) if setup.precision == "auto" else setup.precision
         if device.type == "cuda":

@@ -17,7 +17,7 @@ def read(folder: Path, test_loss: float | None) -> Scorecard | None:
         return None
     try:
         card = msgspec.json.decode(portable.retry_while_locked((folder / FILE).read_bytes), type=Scorecard)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return card if card.loss == test_loss else None
 

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -24,7 +23,6 @@ from p2ptrain.system import caches, durable, portable
 from p2ptrain.trainer import activity, interruption
 from p2ptrain.trainer.process import messages
 
-T = TypeVar("T")
 Pieces = Iterable[bytes | memoryview]
 
 VARIABLE = "P2PTRAIN_SWARM_FILES"
@@ -160,7 +158,7 @@ class SwarmFileStore:
             )
         return path
 
-    def get_json(self, reference: str, what: str, kind: type[T]) -> T:
+    def get_json[T](self, reference: str, what: str, kind: type[T]) -> T:
         """Like `get`, but decode the file. Raises ManifestError if it is not a valid `kind`."""
         if parse(reference)[1] > JSON_BYTES_MAX:
             raise ManifestError(f"{what} is too large")

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache, lru_cache
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec import Struct
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
     Loss = Tensor | tuple[Tensor, dict[str, Tensor]]
 
-T = TypeVar("T")
 
 ENTRY_POINTS = "p2ptrain.tasks"
 
@@ -48,7 +47,7 @@ LINE_CHARS_MAX = 300
 CHECK_HINT = "run `p2ptrain task check` to find the cause"
 
 
-def added_setting(default: T) -> T:
+def added_setting[T](default: T) -> T:
     """Declare a config field that is left out of checkpoints' fingerprints while it has its default."""
     return field(default=default, metadata={"added": True})
 
@@ -113,27 +112,27 @@ class Task:
 
     name: str
     version: str
-    model: "Callable[[Any], nn.Module]"
-    data: "Callable[[Any, str], Dataset[Any]]"
-    loss: "Callable[[nn.Module, Any], Loss]"
+    model: Callable[[Any], nn.Module]
+    data: Callable[[Any, str], Dataset[Any]]
+    loss: Callable[[nn.Module, Any], Loss]
     config: type
-    optimizer: "Callable[[nn.Module, Any], Optimizer] | None" = None
-    evaluate: "Callable[[nn.Module, Any], Loss] | None" = None
-    sample: "Callable[[nn.Module, Any, str], Any] | None" = None
+    optimizer: Callable[[nn.Module, Any], Optimizer] | None = None
+    evaluate: Callable[[nn.Module, Any], Loss] | None = None
+    sample: Callable[[nn.Module, Any, str], Any] | None = None
     collate: Callable[[list[Any]], Any] | None = None
-    features: "Callable[[Any], Sequence[int]] | None" = None
+    features: Callable[[Any], Sequence[int]] | None = None
     prepare: Callable[[Any, Any, bool], Any] | None = None
-    validation: "Callable[[Any], Dataset[Any]] | None" = None
+    validation: Callable[[Any], Dataset[Any]] | None = None
     inspect: Callable[[Any], Settings] | None = None
     compare: Callable[[Any], object] | None = None
-    export: "Callable[[nn.Module, Any, str, Path], str] | None" = None
-    gallery: "Callable[[nn.Module, Any], Sequence[LabelledImage]] | None" = None
+    export: Callable[[nn.Module, Any, str, Path], str] | None = None
+    gallery: Callable[[nn.Module, Any], Sequence[LabelledImage]] | None = None
     text: Callable[[Any], str] | None = None
-    predict: "Callable[[nn.Module, Any, Path], Iterable[Sequence[Any]]] | None" = None
-    token_bytes: "Callable[[Any, Iterable[Any]], float] | None" = None
-    head: "Callable[[Any], Head | None] | None" = None
-    alone: "Callable[[Task, Any], tuple[Task, Any, Any]] | None" = None
-    supply: "Callable[[nn.Module, Any, Any], None] | None" = None
+    predict: Callable[[nn.Module, Any, Path], Iterable[Sequence[Any]]] | None = None
+    token_bytes: Callable[[Any, Iterable[Any]], float] | None = None
+    head: Callable[[Any], Head | None] | None = None
+    alone: Callable[[Task, Any], tuple[Task, Any, Any]] | None = None
+    supply: Callable[[nn.Module, Any, Any], None] | None = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

@@ -17,7 +17,7 @@ def read(folder: Path) -> dict[str, float]:
     """Return the figure of each split that has been evaluated."""
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=dict[str, float])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+from compression import zstd
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -10,7 +11,6 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from p2ptrain.data.sources.packed import _zstd
 from p2ptrain.migrations.manifest import of_stage
 from p2ptrain.operations.data import data_stamp
 from p2ptrain.planning.stage import rising
@@ -37,7 +37,7 @@ def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch, shorten):
     founder, member = homes("founder"), homes("member")
     monkeypatch.chdir(tmp_path)
     corpus = write_records(tmp_path / "plain.jsonl", [{"text": one} for one in records(600)]).read_bytes()
-    Path("corpus.jsonl.zst").write_bytes(_zstd().compress(corpus))
+    Path("corpus.jsonl.zst").write_bytes(zstd.compress(corpus))
     write_story(tmp_path / "unseen.txt", lines=50, seed=1000)
     write_records(
         tmp_path / "chats.jsonl", [{"messages": talk(f"{at} Who are you?", "the cat")} for at in range(300)]

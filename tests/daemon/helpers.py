@@ -15,7 +15,7 @@ from functools import cache
 from io import StringIO
 from pathlib import Path
 from threading import Event, Thread
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 from zlib import crc32
 
@@ -54,13 +54,12 @@ TRAINER_MODULE = "p2ptrain.trainer.engine"
 ROOT = Path(__file__).parents[2]
 RUN = os.environ.get("PYTEST_XDIST_TESTRUNUID", uuid4().hex)[:16]
 
-T = TypeVar("T")
 
 _servers: list[subprocess.Popen[bytes]] = []
 """They end by themselves after the run. Until then, collecting one would raise a warning."""
 
 
-def until(condition: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
+def until[T](condition: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
     """Poll until the result is truthy, and return it."""
     deadline, pause_s = time.monotonic() + patience_s, POLL_FIRST_S
     while not (result := condition()):
@@ -147,7 +146,7 @@ def fork_server(*modules: str) -> str:
     return str(address)
 
 
-def fork(home: Path, *args: object, out: IO[Any], err: IO[Any], namespace: str = "") -> "ForkedDaemon":
+def fork(home: Path, *args: object, out: IO[Any], err: IO[Any], namespace: str = "") -> ForkedDaemon:
     """Start a command from the fork server, optionally in a network namespace. Linux only."""
     from tests.daemon.startup.fork_server import ForkedDaemon
 
@@ -352,7 +351,7 @@ class StallMonitor(Thread):
         self._progress = {member: Progress() for member in members}
         self._over = Event()
 
-    def __enter__(self) -> "StallMonitor":
+    def __enter__(self) -> StallMonitor:
         self.start()
         return self
 
@@ -396,5 +395,5 @@ def queued_s(pid: int) -> float:
     """Return how long a process has waited for a CPU, or 0 if the system does not report it."""
     try:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0

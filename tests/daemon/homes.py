@@ -5,7 +5,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from click.testing import CliRunner
 
@@ -19,7 +19,6 @@ from tests.net.nat_lab import Home
 PATIENCE_S = 90.0
 POLL_S = 0.2
 
-T = TypeVar("T")
 
 CONFIG = """\
 [network]
@@ -94,7 +93,7 @@ class Daemon:
     def log(self) -> str:
         return (self.folder / "start.log").read_text()
 
-    async def _request(self, send: Callable[[Client], T]) -> T:
+    async def _request[T](self, send: Callable[[Client], T]) -> T:
         """Call the control API from inside the daemon's network namespace."""
 
         async def inside() -> T:

@@ -14,7 +14,7 @@ from tests.daemon.helpers import Home, fork, until
 class Server(Home):
     """A home with two free ports, since other tests may use the usual ones."""
 
-    def prepare(self) -> "Server":
+    def prepare(self) -> Server:
         self.port, self.page_port = free_port(), free_port()
         while self.page_port == self.port:
             self.page_port = free_port()

@@ -43,7 +43,7 @@ class FakeCommands:
         self.commands.append("status")
         return Done("running")  # type: ignore[return-value]
 
-    async def watch(self, every_s: float) -> AsyncGenerator[Frame, None]:
+    async def watch(self, every_s: float) -> AsyncGenerator[Frame]:
         self.commands.append(("watch", every_s))
         yield Frame(1.0, None)  # type: ignore[arg-type]
 
@@ -147,7 +147,7 @@ def test_handler_types_match_the_routes(route: Route[Any]) -> None:
     method = getattr(DaemonCommands, route.name)
     hints = get_type_hints(method)
     if route is WATCH:
-        assert hints == {"every_s": float, "return": AsyncGenerator[Frame, None]}
+        assert hints == {"every_s": float, "return": AsyncGenerator[Frame]}
         return
     assert hints.pop("return") is route.gives
     assert list(hints.values()) == ([] if route.takes is None else [route.takes])

@@ -61,9 +61,8 @@ def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the computer ----------------------------------------------------------------------------------
 
 
-def test_an_old_python_is_a_failure() -> None:
-    assert_problem(computer.versions((3, 11, 4)), "failure", "TLS", "3.11.5")
-    assert computer.versions((3, 11, 5)).state == "ok"
+def test_the_versions_are_shown() -> None:
+    assert computer.versions().state == "ok"
     assert "torch 2." in computer.versions().seen
 
 

@@ -234,7 +234,7 @@ def test_a_failed_loop_cleans_up_and_resumes(folder: Path, monkeypatch: pytest.M
     again = Loop(folder / "a", swarm="t", strategy="gossip")
     swarm = again.attach()
     assert (swarm.steps, swarm.samples, swarm.lr_scale) == (7, 224, 0.5)
-    assert all(map(torch.equal, again.net.parameters(), weights))
+    assert all(map(torch.equal, again.net.parameters(), weights, strict=True))
     assert again.optimizer.state_dict()["state"][0]["momentum_buffer"] is not None
     children[-1].close_pipe()  # as the OS does when the script is killed
     until(lambda: daemons(folder) == [], "the daemon outlives its script")
@@ -293,7 +293,7 @@ def test_a_rejected_swarm_leaves_the_model_unchanged(
     before = [parameter.clone() for parameter in loop.net.parameters()]
     with pytest.raises(P2PTrainError, match=expected):
         loop.attach()
-    assert all(map(torch.equal, loop.net.parameters(), before))
+    assert all(map(torch.equal, loop.net.parameters(), before, strict=True))
     assert daemons(folder) == []
 
 

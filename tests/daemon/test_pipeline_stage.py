@@ -80,7 +80,7 @@ class Pipeline:
         ]
         self.trainers = [Trainer(effect) for effect in self.effects]
 
-    def start(self, at: int, **options) -> "asyncio.Task[object]":
+    def start(self, at: int, **options) -> asyncio.Task[object]:
         return asyncio.create_task(self._run(at, **options))
 
     @property

@@ -42,7 +42,7 @@ class Ring:
         self.weights = [float(1 + at) for at in range(count)]
         self.silence_s = TIMEOUT_S
 
-    async def start(self) -> "Ring":
+    async def start(self) -> Ring:
         self.nodes = [await self.swarm.node() for _ in range(self.count)]
         self.group = tuple(node.peer for node in self.nodes)
         for node in self.nodes:

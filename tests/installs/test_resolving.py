@@ -44,7 +44,7 @@ def test_each_row_of_the_table_resolves(computer, line):
 @pytest.mark.parametrize("python", PYTHONS)
 def test_each_python_gets_the_newest_and_the_pinned_libraries(python):
     for system in SYSTEMS.values():
-        assert resolve(system, python, "--extra=gpu") == ""
+        assert resolve(system, python) == ""
         assert resolve(system, python, "--extra=test", "--constraint=constraints.txt") == ""
 
 

@@ -71,7 +71,7 @@ class Impostor:
         self.greeted = 0
         self._context = context
 
-    async def __aenter__(self) -> "Impostor":
+    async def __aenter__(self) -> Impostor:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0, ssl=self._context)
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
         return self
@@ -117,7 +117,7 @@ class Wire:
     def stuck(self, is_stuck: bool) -> None:
         (self._flowing.clear if is_stuck else self._flowing.set)()
 
-    async def __aenter__(self) -> "Wire":
+    async def __aenter__(self) -> Wire:
         self._server = await asyncio.start_server(self._join, "127.0.0.1", 0)
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
         return self

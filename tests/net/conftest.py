@@ -96,7 +96,7 @@ class Node:
     def addresses(self) -> list[str]:
         return [f"127.0.0.1:{self.transport.port}"]
 
-    async def dial(self, other: "Node") -> bool:
+    async def dial(self, other: Node) -> bool:
         return await self.transport.dial(other.peer, other.addresses)
 
 

@@ -10,9 +10,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent import futures
 from pathlib import Path
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 TIMEOUT_S = 30.0
 CLONE_NEWNET = 0x40000000
@@ -84,7 +82,7 @@ class Computer:
         assert process.returncode == 0, f"{' '.join(command)} in {self.name}: {err.decode()}"
         return out.decode()
 
-    async def call(self, work: Coroutine[Any, Any, T], timeout_s: float = TIMEOUT_S) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T], timeout_s: float = TIMEOUT_S) -> T:
         """Run a coroutine in this namespace, on its own thread and event loop. Cancellation propagates.
 
         It must create its own asyncio objects.

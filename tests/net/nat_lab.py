@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 import pytest
 
@@ -95,7 +95,7 @@ class Home(Computer):
         cable: carries its line, if it has one.
     """
 
-    def __init__(self, name: str, kind: str, address: str, outside: str, router: "Router | None") -> None:
+    def __init__(self, name: str, kind: str, address: str, outside: str, router: Router | None) -> None:
         super().__init__(name)
         self.sysctl("ipv6/conf/all/keep_addr_on_down", 1)
         self.kind, self.address, self.outside, self.router = kind, address, outside, router
@@ -352,8 +352,6 @@ class Lab:
         router.connect(home)
         return home
 
-    C = TypeVar("C", bound=Computer)
-
-    def _keep(self, computer: C) -> C:
+    def _keep[C: Computer](self, computer: C) -> C:
         self._ends.push_async_callback(computer.end)
         return computer

@@ -111,7 +111,7 @@ class SilentServer:
         self.heard = b""
         self.ended = 0
 
-    async def __aenter__(self) -> "SilentServer":
+    async def __aenter__(self) -> SilentServer:
         self._server = await asyncio.start_server(self._listen, "127.0.0.1", 0)
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
         return self
@@ -244,7 +244,7 @@ FAILURES = [
 async def test_the_most_relevant_failure_is_reported(swarm, dialler, closed_port):
     one, two = await swarm.pair()
     for has_address, errors, reason in FAILURES:
-        routes = list(map(FakeRoute, ("punched", "relay"), map(fails, errors)))
+        routes = list(map(FakeRoute, ("punched", "relay"), map(fails, errors), strict=False))
         addresses = [f"127.0.0.1:{closed_port}"] if has_address else []
         assert reason in await dialler(one, addresses, routes).why(two.peer), errors
 

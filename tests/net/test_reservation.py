@@ -141,8 +141,8 @@ def test_relays_that_fail_are_asked_ever_less_often(greets):
         async with waiting(relays, [A, B]):
             while asyncio.get_running_loop().time() < 3600.0:
                 await asyncio.sleep(1.0)
-                for relay in relays.open:
-                    relays.end(relay)
+                for peer in relays.open:
+                    relays.end(peer)
         times = [at for peer, at in relays.asked if peer == A]
         gaps = [later - earlier for earlier, later in pairwise(times)]
         assert 14 <= len(times) <= 24

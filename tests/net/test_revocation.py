@@ -206,7 +206,7 @@ class Party:
         self.store = SwarmStateStore(swarm.root.public_key, b"", self.saved.append, self._changed)
         self.gossip = StateGossip(self.store, lambda peer, offence, _: self.offences.append((peer, offence)))
 
-    async def start(self) -> "Party":
+    async def start(self) -> Party:
         self.node = await self.swarm.node(routes=self.gossip.routes(), refused=self.store.revokes)
         self.peer = self.node.peer
         self.transport = self.gossip.transport = self.node.transport
@@ -223,10 +223,10 @@ class Party:
         for peer in self.store.revoked:
             self.transport.hangup(peer, "revoked")
 
-    async def dial(self, other: "Party") -> bool:
+    async def dial(self, other: Party) -> bool:
         return await self.node.dial(other.node)
 
-    def knows(self, *others: "Party") -> None:
+    def knows(self, *others: Party) -> None:
         for other in others:
             self.transport.learn(other.peer, other.node.addresses)
 

@@ -32,7 +32,7 @@ class Bystander:
     def __init__(self) -> None:
         self.touched: list[object] = []
 
-    async def __aenter__(self) -> "Bystander":
+    async def __aenter__(self) -> Bystander:
         both = {"family": socket.AF_INET6, "dualstack_ipv6": True} if socket.has_dualstack_ipv6() else {}
         self._server = await asyncio.start_server(self._serve, sock=socket.create_server(("", 0), **both))
         self.port = self._server.sockets[0].getsockname()[1]

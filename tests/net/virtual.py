@@ -96,7 +96,7 @@ class FakeResponse:
         self._body = body
         self._at = 0
 
-    async def __aenter__(self) -> "FakeResponse":
+    async def __aenter__(self) -> FakeResponse:
         return self
 
     async def __aexit__(self, *_: object) -> None:

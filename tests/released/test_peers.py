@@ -14,7 +14,7 @@ def released(tmp_path):
     """Return a function that runs a command of that release in a home."""
     try:
         environment = os.environ | {"PYTHONPATH": str(source.unpack("e70bf9e1", tmp_path / "release"))}
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("it needs the repository's history")
     used = set()
 

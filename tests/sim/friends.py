@@ -78,7 +78,7 @@ class Friends(SimSwarm):
     def shares(self, number=0):
         """Return how much of each member's wish is in one member's weights."""
         weights = self.hosts[number].learner.weights()
-        return [sum(map(mul, weights, wish(host.number))) / HEIGHT**2 for host in self.hosts]
+        return [sum(map(mul, weights, wish(host.number), strict=True)) / HEIGHT**2 for host in self.hosts]
 
     def spread(self):
         """Return how far the honest members' weights are from each other."""

@@ -102,7 +102,7 @@ class Arrivals:
         self._span = (since, until)
 
     @classmethod
-    def of(cls, peers: int, seed: int, law: str) -> "Arrivals":
+    def of(cls, peers: int, seed: int, law: str) -> Arrivals:
         """Run one peer sampler without replies or forwarding."""
         return cls(swarm(peers, seed, **{**PUSH_ONLY, "law": law}), *SPAN)
 

@@ -95,7 +95,7 @@ def test_augmentation_applies_only_in_training():
     once = pictures.prepare(cfg, SPEC, (images, labels), True)
     torch.manual_seed(3)
     again = pictures.prepare(cfg, SPEC, (images, labels), True)
-    assert all(map(torch.equal, once, again))
+    assert all(map(torch.equal, once, again, strict=True))
 
 
 def test_digits_are_not_flipped(monkeypatch):

@@ -8,6 +8,7 @@ import lzma
 import tarfile
 import zipfile
 from array import array
+from compression import zstd
 from itertools import chain
 from pathlib import Path
 from random import Random
@@ -55,7 +56,7 @@ PACKERS = {
     "gz": gzip.compress,
     "bz2": bz2.compress,
     "xz": lzma.compress,
-    "zst": packed._zstd().compress,
+    "zst": zstd.compress,
     "zip": zipped,
 }
 TEXTS = records(100)

@@ -141,7 +141,7 @@ def test_photographs_beyond_the_memory_limit_are_cached_on_disk(photographs, mon
     patches = textures.read(photographs, "train", PatchGrid(8, 0.5))
     for _ in range(2):
         found = [patches[index][0] for index in range(0, len(patches), 50)]
-        assert all(map(torch.equal, found, wanted))
+        assert all(map(torch.equal, found, wanted, strict=True))
         assert sum(reference() is not None for reference in loaded) == 2
     assert calls == [], "the first pass cached them on disk"
     kept = sorted((files.cache() / "textures-decoded").iterdir())

@@ -100,7 +100,7 @@ def test_one_cifar10_batch_in_both_formats_and_a_flipped_bit(cifar10):
             first.with_stem(name).symlink_to(first)
     batch = cifar.read(binary, "test", official=False)
     assert batch.images.shape == (10_000, 3, 32, 32)
-    assert all(map(torch.equal, batch, cifar.read(python, "test", official=False)))
+    assert all(map(torch.equal, batch, cifar.read(python, "test", official=False), strict=True))
     assert cifar.class_names(binary) == cifar.class_names(python)
     assert cifar.class_names(python)[3] == "cat"
     content = bytearray((binary / "data_batch_1.bin").read_bytes())
@@ -127,7 +127,7 @@ def test_tiny_imagenet_in_a_zip_and_in_a_folder(shared, tmp_path, capsys, split,
         with zipfile.ZipFile(packed) as content:
             content.extractall(tmp_path, [name for name in content.namelist() if "/train/" not in name])
         unpacked = tiny_imagenet.read(tmp_path / "tiny-imagenet-200", split)
-        assert all(map(torch.equal, unpacked, (images, labels)))
+        assert all(map(torch.equal, unpacked, (images, labels), strict=True))
 
 
 def test_shakespeare(shared):

@@ -229,7 +229,7 @@ def test_a_table_is_the_same_however_it_was_saved(tmp_path, capsys, change, sepa
     message, clean = " ".join(capsys.readouterr().err.split()), table_task.data(cfg, "train").tensors
     assert "numbers: fee dates: since categories: Plan left out: customer id (an identifier)" in message
     folders.set_user_data(str(write_table(tmp_path / "b.csv", change(customers()), separator, encoding)))
-    assert all(map(torch.equal, table_task.data(cfg, "train").tensors, clean))
+    assert all(map(torch.equal, table_task.data(cfg, "train").tensors, clean, strict=True))
 
 
 @pytest.mark.parametrize(

@@ -98,7 +98,7 @@ class ForkedProcess:
                 os.dup2(child, number)
                 os.close(parent)
                 os.close(child)
-            sys.stdin, sys.stdout, sys.stderr = map(os.fdopen, range(3), "rww")
+            sys.stdin, sys.stdout, sys.stderr = map(os.fdopen, range(3), "rww", strict=True)
             sys.exit(main())
 
         self._process = multiprocessing.get_context("fork").Process(target=run)
@@ -106,7 +106,9 @@ class ForkedProcess:
         self.pid, self.kill = self._process.pid, self._process.kill
         for _, child in pipes:
             os.close(child)
-        self.stdin, self.stdout, self.stderr = map(os.fdopen, (one for one, _ in pipes), ("wb", "rb", "rb"))
+        self.stdin, self.stdout, self.stderr = map(
+            os.fdopen, (one for one, _ in pipes), ("wb", "rb", "rb"), strict=True
+        )
 
     def poll(self):
         return self._process.exitcode

@@ -115,7 +115,7 @@ class WrongType:
 class Layer(nn.Module):
     """A model with a custom activation."""
 
-    def __init__(self, act: Callable[[Tensor, "Layer"], Tensor], **tensors: Tensor) -> None:
+    def __init__(self, act: Callable[[Tensor, Layer], Tensor], **tensors: Tensor) -> None:
         super().__init__()
         self.first, self.last, self.act = nn.Linear(4, 8), nn.Linear(8, 3), act
         self.calls = 0

@@ -39,7 +39,7 @@ class Peer:
         self.ready = self.engine.ready()
         self.own = self.ready.layers[slot].ranges
 
-    def find(self, others: "list[Peer]") -> None:
+    def find(self, others: list[Peer]) -> None:
         """Match the local rows with the other peers'."""
         for other in others:
             if other is not self:
@@ -51,7 +51,7 @@ class Peer:
         assert isinstance(published, Published)
         return published.blob
 
-    def receive(self, others: "list[Peer]") -> None:
+    def receive(self, others: list[Peer]) -> None:
         for other in others:
             if other is not self:
                 self.engine.perform(Combine("take", OWN, ((1.0, other.publish()),), ranges=other.own))

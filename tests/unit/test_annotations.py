@@ -1,4 +1,4 @@
-"""Annotations mean the same in every Python. From 3.14 on, they are evaluated after their class."""
+"""Annotations are evaluated after their class, so its fields and methods can hide the names in them."""
 
 import ast
 from pathlib import Path

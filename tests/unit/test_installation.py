@@ -202,9 +202,9 @@ def test_the_server_needs_some_of_the_same_libraries_and_no_torch():
     ]
 
 
-def test_every_line_for_uv_names_the_newest_tested_python():
-    newest = max(one.split()[-1] for one in project(".")["classifiers"] if ":: 3." in one)
+def test_every_line_for_uv_names_the_projects_python():
+    python = (ROOT / ".python-version").read_text().strip()
     pages = "\n".join(page.read_text("utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
     lines = [*re.findall(r"uv tool install [^`\n]*", pages), *map(install_command, installation.SYSTEMS)]
-    assert [line for line in lines if f"--python {newest} " not in line] == []
+    assert [line for line in lines if f"--python {python} " not in line] == []
     assert install_command("windows") in pages

@@ -77,7 +77,7 @@ class Computer(network.Host):
     clock_error_s: how far its wall clock is ahead.
     """
 
-    def __init__(self, world: "World", number: int) -> None:
+    def __init__(self, world: World, number: int) -> None:
         rng = Random(f"{world.seed} computer {number}")
         upload = 10 ** rng.uniform(5.3, 7.0)  # 1.6 to 80 Mbit/s
         super().__init__(world.network, f"pc{number}", f"{20 + number % 64}.{number // 64}.0.2", upload)
@@ -116,7 +116,7 @@ class Computer(network.Host):
 
     # -- life --------------------------------------------------------------------------------------
 
-    def do(self, work: Any) -> "asyncio.Task[Any]":
+    def do(self, work: Any) -> asyncio.Task[Any]:
         """Run a coroutine in a new process, like a user's command."""
         return Process(self, self.rng).run(work)
 

@@ -38,12 +38,12 @@ class Process:
         self.children: list[Any] = []
 
     @property
-    def tasks(self) -> "list[asyncio.Task[Any]]":
+    def tasks(self) -> list[asyncio.Task[Any]]:
         """Its unfinished tasks."""
         tasks = asyncio.all_tasks(self.host.network.loop)
         return [task for task in tasks if getattr(task, "process", None) is self]
 
-    def run(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+    def run(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Start a task in this process. Tasks and callbacks that it creates belong here too."""
         context = copy_context()
         context.run(HERE.set, self)
@@ -245,7 +245,7 @@ class VirtualLoop(BaseSelectorEventLoop):
     def _close_self_pipe(self) -> None: ...
 
 
-def _settle(future: "asyncio.Future[Any]", settle: Callable[[Any], None], value: Any) -> None:
+def _settle(future: asyncio.Future[Any], settle: Callable[[Any], None], value: Any) -> None:
     if not future.done():
         settle(value)
 

@@ -6,7 +6,7 @@ import shutil
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -22,7 +22,6 @@ from p2ptrain.protocol.types import Seconds
 from tests.whole.computers import Computer
 from tests.whole.public_swarm import PublicSwarm, play
 
-T = TypeVar("T")
 NAME = "swarm.example.org"
 
 
@@ -60,7 +59,7 @@ class NamedSwarm:
         server.start()
         await until(lambda: any(one.peer == server.peer for one in server.folder.swarm_state().servers))
 
-    async def decide(self, work: Callable[[SwarmFolder], T]) -> T:
+    async def decide[T](self, work: Callable[[SwarmFolder], T]) -> T:
         """Run a command on the founder's computer, whether or not its daemon runs."""
         if self.founder.up:
             return await self.swarm.command(self.founder, work)
@@ -69,7 +68,7 @@ class NamedSwarm:
     async def change(self, **fields: Any) -> None:
         await self.decide(lambda folder: folder.decide(lambda state: replace(state, **fields)))
 
-    async def command(self, computer: Computer, work: Callable[[], T]) -> T:
+    async def command[T](self, computer: Computer, work: Callable[[], T]) -> T:
         async def run() -> T:
             return work()
 

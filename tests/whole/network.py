@@ -43,7 +43,7 @@ class Host:
     A host `behind_nat` drops all incoming connections, so not even hole punching reaches it.
     """
 
-    def __init__(self, network: "Network", name: str, ip: str, upload: float) -> None:
+    def __init__(self, network: Network, name: str, ip: str, upload: float) -> None:
         self.network = network
         self.name = name
         self.ip = ip
@@ -91,7 +91,7 @@ class Network:
     def blocked(self, a: Host, b: Host) -> bool:
         return a is not b and not (a.on and b.on and a.side == b.side)
 
-    def transmit(self, source: "MemorySocket", segment: Segment) -> None:
+    def transmit(self, source: MemorySocket, segment: Segment) -> None:
         """Deliver a segment in order, or queue it while the path is down."""
         target = source.peer
         if target is None or source.lost:
@@ -130,7 +130,7 @@ class Network:
                 waited = min(self.loop.time() - since, RETRANSMIT_MAX_S)
                 self.loop.call_later(0.2 + waited * self._rng.random(), self._send_again, source)
 
-    def _send_again(self, source: "MemorySocket") -> None:
+    def _send_again(self, source: MemorySocket) -> None:
         target = source.peer
         if target is None or source not in self._stalled or self.blocked(source.host, target.host):
             return
@@ -139,17 +139,17 @@ class Network:
         for segment in waiting:
             self.transmit(source, segment)
 
-    def silence(self, end: "MemorySocket", since: float | None = None) -> None:
+    def silence(self, end: MemorySocket, since: float | None = None) -> None:
         """Schedule a socket's timeout. With `since`, skip it if the outage that started then has ended."""
         if end.timeout_s:
             self.loop.bring(self.loop.time() + end.timeout_s, self._give_up, (end, since))
 
-    def _give_up(self, silent: "tuple[MemorySocket, float | None]") -> None:
+    def _give_up(self, silent: tuple[MemorySocket, float | None]) -> None:
         end, since = silent
         if since is None or self._apart.get(end) == since:
             end.time_out()
 
-    def cut(self, dialler: "MemorySocket", *, silently: bool) -> None:
+    def cut(self, dialler: MemorySocket, *, silently: bool) -> None:
         """Break a connection like a router that forgets it, with resets or silently."""
         other = dialler.peer
         for one in (dialler, other):
@@ -240,7 +240,7 @@ class MemorySocket:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         self._queue = deque() if self._queue is None else self._queue
 
-    def accept(self) -> "tuple[MemorySocket, tuple[str, int]]":
+    def accept(self) -> tuple[MemorySocket, tuple[str, int]]:
         self._raise_error()
         if not self._queue:
             raise BlockingIOError(errno.EAGAIN, "no pending connection")
@@ -298,7 +298,7 @@ class MemorySocket:
             self.network.open[self.fd] = self
             self.network.loop.bring(answered, self._stand, True)
 
-    def _answer(self, dialler: "MemorySocket", address: tuple[str, int]) -> "MemorySocket":
+    def _answer(self, dialler: MemorySocket, address: tuple[str, int]) -> MemorySocket:
         token = HERE.set(self.process)
         made = MemorySocket(self.family)
         HERE.reset(token)
@@ -445,7 +445,7 @@ class MemorySocket:
     def detach(self) -> int:
         raise OSError(errno.EINVAL, "an in-memory socket has no descriptor")
 
-    def __enter__(self) -> "MemorySocket":
+    def __enter__(self) -> MemorySocket:
         return self
 
     def __exit__(self, *_: object) -> None:

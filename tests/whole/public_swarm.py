@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2ptrain.daemon.daemon import StartMode
 from p2ptrain.daemon.peers.invites import Invites
@@ -27,7 +27,6 @@ from tests.whole.computers import Computer, World, simulated
 from tests.whole.scenario import _memory
 from tests.whole.worker import _Blobs
 
-T = TypeVar("T")
 DAY_S = 86_400.0
 JOINED_S: Seconds = 60.0
 
@@ -64,7 +63,7 @@ class PublicSwarm:
         await asyncio.sleep(1)
         return await self.invite(self.founder)
 
-    async def command(self, computer: Computer, work: Callable[[SwarmFolder], T]) -> T:
+    async def command[T](self, computer: Computer, work: Callable[[SwarmFolder], T]) -> T:
         """Change a computer's files and notify its daemon, as a command does."""
 
         async def run() -> T:
@@ -129,7 +128,7 @@ def offered_loss(computer: Computer) -> float:
     return offer.loss if offer else math.inf
 
 
-def play(story: Callable[[PublicSwarm], Awaitable[T]], seed: int = 1) -> tuple[T, list[str]]:
+def play[T](story: Callable[[PublicSwarm], Awaitable[T]], seed: int = 1) -> tuple[T, list[str]]:
     """Run a story in virtual time. Return its result and the errors of the daemons."""
     with tempfile.TemporaryDirectory(prefix="p2ptrain-whole-", dir=_memory()) as folder:
         world = World(seed, 0, Path(folder))

@@ -134,7 +134,7 @@ class _Learner(ToyLearner):
 class _Pipe(asyncio.WriteTransport, asyncio.ReadTransport):
     """One end of a pipe, as the daemon sees it."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         super().__init__()
         self._worker = worker
 

@@ -15,7 +15,7 @@ from tests.wine.windows import ROOT, WINE, WINESERVER, environment
 TOOLS = {WINE: "wine wine64", "ld": "binutils", "ip": "iproute2", "micromamba": "micromamba"}
 """Programs, and the packages that have them."""
 
-VERSION = "3.14"
+VERSION = (ROOT / ".python-version").read_text().strip()
 """The one that the README installs on Windows."""
 
 
@@ -65,7 +65,7 @@ def _requirements() -> list[str]:
     """List every package, because pip would resolve them for Linux whatever `--platform` says."""
     pinned = re.findall(r"^\S+==\S+", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
     torch = re.findall(r"torch(?:vision)?==[\d.]+", (ROOT / "README.md").read_text("utf-8"))
-    unused = "uv", "uvloop", "backports.zstd"
+    unused = "uv", "uvloop"
     return sorted(
         {one for one in pinned if one.partition("==")[0] not in unused} | {*torch, "colorama", "tzdata"}
     )

@@ -226,7 +226,7 @@ def _command(task: str, options: dict[str, Any], settings: list[str], flags: lis
     return shell_line(["p2ptrain", "swarm", "create", "--task", task, *data, *pairs, *codec, *flags])
 
 
-def _base_summary(base: "Recommendation", options: dict[str, Any]) -> dict[str, Any]:
+def _base_summary(base: Recommendation, options: dict[str, Any]) -> dict[str, Any]:
     facts = {name: one for name, one in asdict(base).items() if name != "manifest"}
     return facts | {
         "next": alternatives.base_command(base, options),
@@ -234,7 +234,7 @@ def _base_summary(base: "Recommendation", options: dict[str, Any]) -> dict[str, 
     }
 
 
-def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
+def _measure(task: str, options: dict[str, Any]) -> TaskCost:
     load_torch()
     from p2ptrain.trainer.solo import measure
 
@@ -253,7 +253,7 @@ def _plain(found: list[Advice]) -> list[dict[str, Any]]:
     return [{**asdict(advice), "fit": advice.fit.name.lower()} for advice in found]
 
 
-def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Advice]) -> str:
+def _format_advice(task: str, profile: TaskCost, step_s: float, found: list[Advice]) -> str:
     rows = [
         [
             advice.strategy,

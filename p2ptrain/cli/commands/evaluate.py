@@ -114,7 +114,7 @@ def evaluate(
     cfg: Any = parse_settings(task_set)
     of_labels: list[str] = []
     if model:
-        metrics = {"task": "text", "split": "all", "step": None} | whole_file.measure_other(
+        metrics: dict[str, Any] = {"task": "text", "split": "all", "step": None} | whole_file.measure_other(
             model, context or 0, cfg, device
         )
     elif (attached := attached_swarm(home, swarm, task or task_set or weights)) is not None:
@@ -177,7 +177,7 @@ def _check_personal(home: Home, swarm: str | None, other_model: object) -> None:
     check_possible(find_swarm(home, swarm))
 
 
-def _with_gain(folder: "SwarmFolder", card: Scorecard) -> Scorecard:
+def _with_gain(folder: SwarmFolder, card: Scorecard) -> Scorecard:
     """Add what the trainer has found out about joining, if that is of these weights and examples."""
     stored = home_result.read(folder)
     tested = stored.result.test if stored else None
@@ -192,12 +192,12 @@ def _card_lines(card: Scorecard) -> list[str]:
     return list(filter(None, [scorecard.summary(card), scorecard.worth(card), *classes]))
 
 
-def _has_other_files(folder: "SwarmFolder") -> bool:
+def _has_other_files(folder: SwarmFolder) -> bool:
     manifest = folder.manifest()
     return manifest.has_own_data and manifest.learns_from_all and folder.has_others()
 
 
-def _metrics(result: "TrainedModel | LoopResult", split: str, measured: "Evaluation") -> dict[str, Any]:
+def _metrics(result: TrainedModel | LoopResult, split: str, measured: Evaluation) -> dict[str, Any]:
     metrics = {"task": result.setup.task, "split": split, **asdict(measured)}
     return metrics | {"parameters": result.parameters, "step": result.step}
 

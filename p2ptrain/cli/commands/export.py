@@ -105,7 +105,7 @@ def export(
     if form:
         check_folder(path)
 
-    def write(form: str, result: "TrainedModel | LoopResult", measured: "Evaluation | None") -> str:
+    def write(form: str, result: TrainedModel | LoopResult, measured: Evaluation | None) -> str:
         with waiting("writing the model"):
             card = replace(Card.of(home, folder, measured, licence, about), history=history)
             note, files = write_folder(result, card, form, path)
@@ -172,7 +172,7 @@ def _ask_before_upload(*, is_public: bool, yes: bool) -> None:
     return confirm("Upload it in public?", yes or not sys.stdin.isatty())
 
 
-def _figure(result: "TrainedModel", measured: "Evaluation | None") -> str:
+def _figure(result: TrainedModel, measured: Evaluation | None) -> str:
     if measured and measured.answers is not None:
         return scores.on_chats(measured.loss, measured.answers)
     if measured and measured.bits_per_byte is not None:

@@ -66,7 +66,7 @@ def _follow(path: Path) -> Iterator[str]:
                 end = end if path.stat().st_size >= end else 0
                 file.seek(end)
                 lines = [line for line in file if line.endswith(b"\n")]
-        except (FileNotFoundError, PermissionError):  # it is being rotated
+        except FileNotFoundError, PermissionError:  # it is being rotated
             end, lines = 0, []
         end += sum(map(len, lines))
         yield from (line.decode("utf-8", "replace").rstrip("\r\n") for line in lines)

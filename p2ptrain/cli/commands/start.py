@@ -189,13 +189,13 @@ def _mention_changes(home: Home, swarm: str | None, yes: bool) -> None:
         consent.ask_if_more_is_needed(home, swarm, yes)
 
 
-def _publish(home: Home, swarm: str | None, publication: "Publication | None") -> None:
+def _publish(home: Home, swarm: str | None, publication: Publication | None) -> None:
     if publication is not None:
         from p2ptrain.cli.commands.publish import carry_out
 
         carry_out(home, find_swarm(home, swarm), publication)
 
 
-def _report_running(running: Status, wanted: "SwarmFolder") -> None:
+def _report_running(running: Status, wanted: SwarmFolder) -> None:
     is_wanted = wanted.swarm.hex() == running.swarm.id
     say(f"{already_running(running)}; {'nothing to do' if is_wanted else how_to_switch(wanted)}")

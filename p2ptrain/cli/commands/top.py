@@ -32,13 +32,13 @@ if TYPE_CHECKING:
 @click.option("--recorded", type=FILE, metavar="FILE", help="Show a recording instead of the daemon.")
 @click.option("--alone", type=FILE, metavar="FILE", help="Recording to plot next to this node's curve.")
 @pass_home
-def top(home: Home, graph: "Graph", recorded: Path | None, alone: Path | None) -> None:
+def top(home: Home, graph: Graph, recorded: Path | None, alone: Path | None) -> None:
     """Open a live dashboard of training, peers and resource use."""
     show_top(home, graph, recorded, alone)
 
 
 def show_top(
-    home: Home, graph: "Graph" = "braille", recorded: Path | None = None, alone: Path | None = None
+    home: Home, graph: Graph = "braille", recorded: Path | None = None, alone: Path | None = None
 ) -> None:
     """Run the terminal UI until the user closes it.
 

@@ -109,7 +109,7 @@ def try_(
         _print_sample(sample, prompt)
 
 
-def _try_pictures(result: "TrainedModel", words: tuple[str, ...], out: str | None, sort: str | None) -> None:
+def _try_pictures(result: TrainedModel, words: tuple[str, ...], out: str | None, sort: str | None) -> None:
     from p2ptrain.cli.common.photos import predict_many, sources_of
     from p2ptrain.operations.results.photos import sample
 

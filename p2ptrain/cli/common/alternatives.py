@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from p2ptrain.planning.bases import Recommendation
 
 
-def base_command(base: "Recommendation", options: dict[str, Any], verb: str = "start -d") -> str:
+def base_command(base: Recommendation, options: dict[str, Any], verb: str = "start -d") -> str:
     from p2ptrain.planning.bases import GENERAL_SHARE, GENERAL_TEXT, mixes_in_general_text
     from p2ptrain.planning.stage import OF_THE_FILES
 
@@ -37,7 +37,7 @@ def base_command(base: "Recommendation", options: dict[str, Any], verb: str = "s
     )
 
 
-def base_lines(base: "Recommendation", last_row: tuple[str, str]) -> list[str]:
+def base_lines(base: Recommendation, last_row: tuple[str, str]) -> list[str]:
     filled = f"{in_hours(base.scratch_seconds)} of {in_hours(base.available_seconds)}"
     trained = f"adapters of rank {base.lora}" if base.lora else "all weights"
     rows = [
@@ -54,7 +54,7 @@ def base_lines(base: "Recommendation", last_row: tuple[str, str]) -> list[str]:
     return ["recommended: continue an open model, rather than train from scratch", *indented(rows)]
 
 
-def doubts(manifest: Manifest, bases: "list[Recommendation]", options: dict[str, Any]) -> list[str]:
+def doubts(manifest: Manifest, bases: list[Recommendation], options: dict[str, Any]) -> list[str]:
     """Say in brief why a group may want another plan. One person's run gets its advice when it has ended."""
     if not (manifest.plan and manifest.plan.people and manifest.tokens):
         return []

@@ -1,15 +1,13 @@
 """The options that describe a group, for `start`, `swarm create` and `advise`."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from p2ptrain.operations.plans.group_wishes import HERE, given
 from p2ptrain.protocol.limits import PEERS_MAX
 from p2ptrain.protocol.validation import Duration
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class Amount(click.ParamType[float]):
@@ -55,7 +53,7 @@ OPTIONS = (
 )
 
 
-def group_options(command: Command) -> Command:
+def group_options[Command: Callable[..., Any]](command: Command) -> Command:
     for option in reversed(OPTIONS):
         command = option(command)
     return command

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from p2ptrain.trainer.result import TrainedModel
 
 
-def attached_swarm(home: Home, swarm: str | None, other_model: object) -> "SwarmFolder | None":
+def attached_swarm(home: Home, swarm: str | None, other_model: object) -> SwarmFolder | None:
     """Return the selected swarm if an attached training loop trains it."""
     folder = None if other_model else find_swarm(home, swarm)
     return folder if folder is not None and folder.manifest().is_attached else None
@@ -40,7 +40,7 @@ def load_model(
     device: str,
     *,
     personal: bool = False,
-) -> "TrainedModel":
+) -> TrainedModel:
     if task is not None and swarm is not None:
         raise ConfigError(f"both a swarm (`{swarm}`) and a task were given", "give only one of them")
     if task is None:

@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable
 from enum import IntEnum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -34,8 +34,6 @@ from p2ptrain.protocol.errors import (
     writing,
 )
 from p2ptrain.protocol.types import clean
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 COLOURS = {"ok": 74, "warning": 227, "failure": 166}
 """ANSI 256-colour codes that stay distinct with red-green colour blindness (Machado's model)."""
@@ -170,7 +168,9 @@ def _choose_brevity(_: click.Context, __: click.Parameter, is_verbose: bool) -> 
     return is_verbose
 
 
-def verbose_option(*, is_passed: bool = False, also: str = "") -> Callable[[Command], Command]:
+def verbose_option[Command: Callable[..., Any]](
+    *, is_passed: bool = False, also: str = ""
+) -> Callable[[Command], Command]:
     """Make a command brief in a terminal, and give it `--verbose`."""
     return click.option(
         "-v",

@@ -108,12 +108,12 @@ def draw_scaling(
     _save(figure, path)
 
 
-def _save(figure: "Figure", path: Path) -> None:
+def _save(figure: Figure, path: Path) -> None:
     with writing(path):
         figure.savefig(path, dpi=DOTS_PER_INCH)
 
 
-def _chart(axes: "Axes", index: int, name: str, panel: PlotPanel) -> None:
+def _chart(axes: Axes, index: int, name: str, panel: PlotPanel) -> None:
     for number, line in enumerate(panel.lines):
         steps, low, mean, high = zip(*line.charts[index], strict=True)
         style: dict[str, Any] = {"color": COLOURS[number % len(COLOURS)]}
@@ -137,7 +137,7 @@ def _bounds(index: int, panels: list[PlotPanel], *, is_loss: bool) -> tuple[floa
     return low - margin, high + margin
 
 
-def _table(axes: "Axes", panel: PlotPanel) -> None:
+def _table(axes: Axes, panel: PlotPanel) -> None:
     axes.axis("off")
     cells = [[line.label, *line.row] for line in panel.lines]
     lengths = [max(len(text) + 4 for text in texts) for texts in zip(panel.head, *cells, strict=True)]
@@ -164,7 +164,7 @@ def draw_report(path: Path, title: str, charts: list[Chart]) -> None:
     _save(figure, path)
 
 
-def _draw(axes: "Axes", chart: Chart) -> None:
+def _draw(axes: Axes, chart: Chart) -> None:
     x, y = chart.x.by, chart.y.by
     for line in chart.lines:
         if not line.points:

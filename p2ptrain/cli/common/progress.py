@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from threading import Event, RLock, Thread
-from typing import Any, TextIO, TypeVar, cast
+from typing import Any, TextIO, cast
 
 import click
 
@@ -39,8 +39,6 @@ DEFAULT_COLUMNS = 80
 
 DUMB = ("dumb", "unknown")
 """TERM values of terminals that cannot erase a line."""
-
-T = TypeVar("T")
 
 
 class StatusLine:
@@ -136,7 +134,7 @@ class StatusLine:
     def _columns(self) -> int:
         try:
             return os.get_terminal_size(self._stream.fileno()).columns or DEFAULT_COLUMNS
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return DEFAULT_COLUMNS
 
     def _write(self, text: str) -> None:

@@ -9,20 +9,20 @@ from p2ptrain.protocol.errors import P2PTrainError
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
 
-_met: list["SwarmFolder"] = []
+_met: list[SwarmFolder] = []
 
 
 def begin_command() -> None:
     _met.clear()
 
 
-def turn_to(folder: "SwarmFolder") -> None:
+def turn_to(folder: SwarmFolder) -> None:
     if all(one.path != folder.path for one in _met):
         tell_damage(folder)
     _met.append(folder)
 
 
-def tell_damage(folder: "SwarmFolder") -> None:
+def tell_damage(folder: SwarmFolder) -> None:
     from p2ptrain.home import damage
 
     for found in damage.find(folder):

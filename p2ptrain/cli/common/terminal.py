@@ -28,7 +28,7 @@ class Terminal(Frontend):
     def waiting(self, what: str, *, at_once: bool) -> AbstractContextManager[Activity]:
         return progress.waiting(what, at_once=at_once)
 
-    def turn_to(self, folder: "SwarmFolder") -> None:
+    def turn_to(self, folder: SwarmFolder) -> None:
         subject.turn_to(folder)
 
     def has_named_data(self) -> bool:

@@ -5,7 +5,7 @@
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.contract import Context, fetch_s
@@ -25,8 +25,6 @@ GRACE_S = 2.0
 """The time that peers get to offer better weights before the run ends (guess)."""
 
 _YOUNG_ROUNDS = 4
-
-Request = TypeVar("Request")
 
 
 class Shown(NamedTuple):
@@ -148,7 +146,7 @@ class Handover:
         return self._open_round(ctx, max(number, side.round) + 1)
 
 
-class Post(Protocol[Request]):
+class Post[Request](Protocol):
     """One shard of `posts.py` at its server. Its versions are not mixed: a newer one that is good wins.
 
     early: the requests that wait while their base is checked. refused: a base that was bad.
@@ -159,7 +157,9 @@ class Post(Protocol[Request]):
     refused: BlobId | None
 
 
-def hold_if_newer(post: Post[Request], sender: PeerId, request: Request, version: int, base: Offer) -> bool:
+def hold_if_newer[Request](
+    post: Post[Request], sender: PeerId, request: Request, version: int, base: Offer
+) -> bool:
     """Hold back a request that starts from a later version of the last server. The caller checks `base`."""
     is_newer = 0 < version - post.version <= AHEAD_MAX and base.blob != post.refused
     if is_newer:
@@ -167,7 +167,9 @@ def hold_if_newer(post: Post[Request], sender: PeerId, request: Request, version
     return is_newer
 
 
-def release(post: Post[Request], version: int, base: Offer, *, is_good: bool) -> tuple[bool, list[Request]]:
+def release[Request](
+    post: Post[Request], version: int, base: Offer, *, is_good: bool
+) -> tuple[bool, list[Request]]:
     """End a check. Return whether to resume from `base`, and the requests to handle after that."""
     early, post.early = post.early, {}
     post.refused = post.refused if is_good else base.blob

@@ -2,7 +2,7 @@
 
 import math
 from abc import ABC, abstractmethod
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,18 +17,14 @@ from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds
 
-Plan = TypeVar("Plan", bound=Any)
-"""The coordinator's message: `term`, `round`, the weights `base` of `size_bytes`, and the working `peers`."""
-
-Report = TypeVar("Report", bound=Any)
-"""An idle member's message: `term`, its last `round`, and that round's weights `base` of `base_bytes`."""
-
 BASE = "lead:base"
 
 
-class Planner(ABC, Generic[Plan, Report]):
+class Planner[Plan: Any, Report: Any](ABC):
     """The coordinator of one term. A strategy adds the work of a round.
 
+    Plan: the coordinator's message, with `term`, `round`, the weights `base` of `size_bytes`, and `peers`.
+    Report: an idle member's, with `term`, its last `round`, and that round's weights `base` of `base_bytes`.
     plan: the current round; None before the first.
     cannot_write: publishing failed, so another member must coordinate.
     """

@@ -1,7 +1,7 @@
 """Links a member to a coordinator that states each round in one message, which a successor can finish."""
 
 from abc import ABC, abstractmethod
-from typing import Any, Generic
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -10,7 +10,7 @@ from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.terms.leadership import Leadership
-from p2ptrain.coordination.terms.planner import Plan, Planner, Report
+from p2ptrain.coordination.terms.planner import Planner
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -19,7 +19,7 @@ TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
 
 
-class PlanLink(ABC, Generic[Plan, Report]):
+class PlanLink[Plan: Any, Report: Any](ABC):
     """The coordinator may be a peer or this node.
 
     plan: the newest known round.

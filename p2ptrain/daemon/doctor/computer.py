@@ -1,9 +1,9 @@
 """Local checks: versions, memory, disk, identity, settings, sensors, certificate, task and data."""
 
 import os
+import platform
 import shutil
 import stat
-import sys
 import tempfile
 from collections.abc import Callable
 from datetime import timedelta
@@ -34,9 +34,6 @@ from p2ptrain.system.server_install import is_server_install
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 
-PYTHON_MIN = (3, 11, 5)
-"""Older versions have a TLS vulnerability (CVE-2023-40217), see `net/trust/tls.py`."""
-
 MEMORY_MIN = GIB
 """The daemon and a trainer with a small model use half of this (measured)."""
 
@@ -49,18 +46,13 @@ EXPIRY_WARNING = timedelta(days=3)
 JOIN_AGAIN = "join again: ask for an invite, then `p2ptrain join INVITE`"
 
 
-def versions(python: tuple[int, ...] = sys.version_info[:3]) -> Finding:
+def versions() -> Finding:
     """Check the installed versions. The GPU check tests whether torch runs."""
     try:
         torch = version("torch")
     except PackageNotFoundError:
         torch = "left out on a server" if is_server_install() else "missing"
-    python_version = ".".join(map(str, python))
-    seen = f"Python {python_version}, p2ptrain {__version__}, torch {torch}"
-    if python < PYTHON_MIN:
-        return failure(
-            "versions", f"{seen}: this Python has a TLS vulnerability", "install Python 3.11.5 to 3.14"
-        )
+    seen = f"Python {platform.python_version()}, p2ptrain {__version__}, torch {torch}"
     if torch == "missing":
         return failure("versions", seen, "reinstall p2ptrain, which includes torch")
     return ok("versions", seen)

@@ -227,7 +227,7 @@ async def _trips(transport: Transport, peers: Sequence[PeerId]) -> list[tuple[Pe
         try:
             async with asyncio.timeout(TRIP_S):
                 return await speed_test.round_trip(transport, peer)
-        except (UnreachableError, RemoteProtocolError, TimeoutError):
+        except UnreachableError, RemoteProtocolError, TimeoutError:
             return None
 
     return list(zip(peers, await asyncio.gather(*map(trip, peers)), strict=True))
@@ -250,7 +250,7 @@ async def _speed(here: CheckupContext, trips: Sequence[tuple[PeerId, Seconds | N
     try:
         async with asyncio.timeout(SPEED_S):
             found = await speed_test.measure(here.transport, answered[0], here.transport.bandwidth)
-    except (UnreachableError, RemoteProtocolError, TimeoutError):
+    except UnreachableError, RemoteProtocolError, TimeoutError:
         return reachability.speed(None, name, f"not measured: {name} did not respond in time")
     except ConnectionError:
         return reachability.speed(None, name, "not measured: weight transfers are paused")

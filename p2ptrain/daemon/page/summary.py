@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import groupby
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from cryptography import x509
@@ -191,7 +191,6 @@ class SummaryStore:
         return None
 
 
-N = TypeVar("N", int, float)
 Curve = Sequence[CurvePoint]
 
 
@@ -264,7 +263,7 @@ def absent_after_s(age_s: float) -> int:
     return 2 * sign_every_s(age_s) + SPREAD_S
 
 
-def _median(values: Sequence[N]) -> N:
+def _median[N: (int, float)](values: Sequence[N]) -> N:
     """Return the median. Of an even number the most junior is left out, so that it cannot cause a tie."""
     odd = values if len(values) % 2 else values[:-1]
     return sorted(odd)[len(odd) // 2]

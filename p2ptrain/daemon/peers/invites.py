@@ -162,7 +162,7 @@ class Invites:
             return []
         try:
             return msgspec.msgpack.decode(read_private(self._path), type=list[InviteRecord])
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        except OSError, msgspec.DecodeError, UnicodeDecodeError:
             raise ConfigError(
                 f"{self._path} is damaged", "delete it: invites stay valid but are no longer listed"
             ) from None

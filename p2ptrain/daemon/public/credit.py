@@ -14,7 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiohttp import web
@@ -78,8 +78,6 @@ FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
 CHECKSUM_BYTES = 32
 """Lets a table of 10,000 load without verifying its signatures again."""
 
-T = TypeVar("T")
-
 
 def write_checked(path: Path, value: object) -> None:
     """Write msgpack and its checksum atomically. May raise OSError."""
@@ -87,7 +85,7 @@ def write_checked(path: Path, value: object) -> None:
     durable.write(path, hashlib.sha256(body).digest() + body)
 
 
-def read_checked(path: Path, kind: type[T]) -> T:
+def read_checked[T](path: Path, kind: type[T]) -> T:
     """Read the output of `write_checked`. Raises OSError, or RemoteProtocolError if it is damaged."""
     with path.open("rb") as file:
         checksum, body = file.read(CHECKSUM_BYTES), file.read(2 * BOOTSTRAP_BYTES_MAX)
@@ -122,7 +120,7 @@ class CreditFiles:
     def save_records(self, records: Iterable[StoredRecord]) -> None:
         write_checked(self._table, list(records))
 
-    def _load(self, path: Path, read: Callable[[], T]) -> T | None:
+    def _load[T](self, path: Path, read: Callable[[], T]) -> T | None:
         try:
             return read()
         except FileNotFoundError:
@@ -255,7 +253,7 @@ class CreditService:
         self._published_at = -math.inf
         return True
 
-    def _save(self, write: Callable[[T], None], value: T) -> None:
+    def _save[T](self, write: Callable[[T], None], value: T) -> None:
         try:
             write(value)
         except OSError as error:
@@ -263,7 +261,7 @@ class CreditService:
 
     # -- requests ------------------------------------------------------------------------------------
 
-    async def _ask(self, peer: PeerId, name: str, value: object, kind: type[T]) -> T:
+    async def _ask[T](self, peer: PeerId, name: str, value: object, kind: type[T]) -> T:
         data, bytes_max = msgspec.msgpack.encode(value), (BATCH + 1) * RECORD_BYTES_MAX
         reply = await ask(self._network.transport, "POST", peer, PATH + name, data=data, bytes_max=bytes_max)
         if reply.status != 200:
@@ -343,7 +341,7 @@ class CreditService:
 
     # -- replies -------------------------------------------------------------------------------------
 
-    def _route(self, name: str, kind: type[T], handle: Callable[[PeerId, T], Any]) -> web.RouteDef:
+    def _route[T](self, name: str, kind: type[T], handle: Callable[[PeerId, T], Any]) -> web.RouteDef:
         async def serve(request: web.Request) -> web.StreamResponse:
             throttle(self._requests, request)
             try:

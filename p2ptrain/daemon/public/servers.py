@@ -92,7 +92,7 @@ class ServerList:
         try:
             with self._lock:  # Windows cannot replace a file while it is being read
                 return msgspec.msgpack.decode(read_private(self._path), type=list[Server])
-        except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        except OSError, msgspec.DecodeError, UnicodeDecodeError:
             raise ConfigError(f"{self._path} is damaged", "delete it: paired servers keep working") from None
 
     def find(self, key: bytes) -> Server | None:

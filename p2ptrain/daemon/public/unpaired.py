@@ -116,7 +116,7 @@ def _read(path: Path) -> ServerOptions | None:
         return msgspec.msgpack.decode(read_private(path), type=ServerOptions)
     except FileNotFoundError:
         return None
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         raise ConfigError(f"{path} is damaged", "delete it, and run `p2ptrain bootstrap --pair`") from None
 
 

@@ -238,7 +238,7 @@ class WeightKeeper:
         try:
             reply = await ask(self.driver.transport, "GET", peer, self._path, bytes_max=OFFERS_BYTES_MAX)
             offers = _OFFERS.decode(reply.body)
-        except (P2PTrainError, msgspec.DecodeError, UnicodeDecodeError):
+        except P2PTrainError, msgspec.DecodeError, UnicodeDecodeError:
             return []
         return sorted((one for one in offers if one.size_bytes <= self._bytes_max), key=lambda one: one.loss)
 
@@ -403,7 +403,7 @@ def kept_copies(folder: SwarmFolder) -> list[KeptCopy]:
     index = folder.kept / "index"
     try:
         copies = msgspec.msgpack.decode(read_private(index), type=list[KeptCopy]) if index.exists() else []
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         logger.warning("%s is damaged: the best weights will be copied from members again", index)
         return []
     return [one for one in copies[-COPIES_MAX:] if (folder.kept / one.offer.blob).exists()]

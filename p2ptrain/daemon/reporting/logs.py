@@ -14,7 +14,7 @@ from itertools import islice
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from threading import Lock
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from p2ptrain.control.api import Event
 from p2ptrain.display import brevity
@@ -22,8 +22,6 @@ from p2ptrain.display.formatting import number, percent
 from p2ptrain.display.names import with_names
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, short
-
-T = TypeVar("T")
 
 FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 FILE_BYTES_MAX = 10_000_000
@@ -52,7 +50,7 @@ PEER_FIELDS = ("peer", "from", "silent", "leader")
 """Note fields that hold the prefix of a peer id."""
 
 
-class RingBuffer(Generic[T]):
+class RingBuffer[T]:
     """A thread-safe ring buffer for readers at any speed. `count` is the total number of items added."""
 
     def __init__(self, capacity: int) -> None:
@@ -102,7 +100,7 @@ class EventHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             text = getattr(record, "sentence", "") or record.getMessage()
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return self.handleError(record)
         if record.exc_info:
             text = f"{text}: {record.exc_info[1]!r}"

@@ -5,7 +5,6 @@ import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
 from p2ptrain.daemon.reporting.logs import QUIET, RingBuffer, describe, events, logger, sentence
@@ -57,8 +56,6 @@ PAST_MAX = 1000
 
 KEPT = 1000
 """Entries buffered for slow readers: 17 minutes of points."""
-
-T = TypeVar("T", Point, Turn)
 
 
 class TrainingMeter:
@@ -226,7 +223,7 @@ class WatchFeed:
         """End every watch after one more frame."""
         self._closing.set()
 
-    async def frames(self, every_s: Seconds) -> AsyncGenerator[Frame, None]:
+    async def frames(self, every_s: Seconds) -> AsyncGenerator[Frame]:
         """Yield the history and then updates, until the daemon stops."""
         old_points = await asyncio.to_thread(read, self._folder, or_empty=True)
         old_turns = await asyncio.to_thread(read_turns, self._folder, or_empty=True)
@@ -244,7 +241,7 @@ class WatchFeed:
             turn_count, turns = self._turns.since(turn_count)
 
 
-def _past(old: Sequence[T], new: Sequence[T]) -> tuple[T, ...]:
+def _past[T: (Point, Turn)](old: Sequence[T], new: Sequence[T]) -> tuple[T, ...]:
     """Append new entries to the stored ones, without duplicates, and thin them out for a first frame."""
     keys = {(one.boot, one.time) for one in new}
     return evenly_spaced([one for one in old if (one.boot, one.time) not in keys] + list(new), PAST_MAX)

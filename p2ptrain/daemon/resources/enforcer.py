@@ -65,7 +65,7 @@ class TrafficTotals(Struct, frozen=True):
     month: int = 0
     sent: int = 0
 
-    def plus(self, count: int, time: datetime, sent: int = 0) -> "TrafficTotals":
+    def plus(self, count: int, time: datetime, sent: int = 0) -> TrafficTotals:
         """Return the totals with `count` bytes added at `time`, of which `sent` were sent."""
         day = f"{time:%Y-%m-%d}"
         today = self.today if day == self.day else 0

@@ -5,7 +5,7 @@ A rule whose sensor is unavailable reports "unknown" and does not stop training.
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from typing import Literal, TypeVar
+from typing import Literal
 
 from msgspec import Struct
 
@@ -15,8 +15,6 @@ from p2ptrain.daemon.resources.readings import DISK_FREE_MIN, Readings
 from p2ptrain.display.formatting import clock, human_bytes, human_seconds
 from p2ptrain.home.config import Conditions, LimitSettings
 from p2ptrain.protocol.types import Seconds
-
-Bound = TypeVar("Bound", int, float)
 
 IN_USE_S: Seconds = 60.0
 """The computer counts as in use for this long after the last input."""
@@ -330,7 +328,7 @@ def _is_lower(limits: LimitSettings) -> bool:
     return less.duty < limits.duty or any(_stricter(low, high) != high for low, high in rates)
 
 
-def _stricter(one: Bound, other: Bound) -> Bound:
+def _stricter[Bound: (int, float)](one: Bound, other: Bound) -> Bound:
     """Return the lower of two limits, where 0 means unlimited."""
     return min(one, other) if one and other else one or other
 

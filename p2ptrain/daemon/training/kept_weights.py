@@ -181,7 +181,7 @@ class KeptWeights:
             index = msgspec.msgpack.decode((self._folder / INDEX).read_bytes(), type=Index)
         except FileNotFoundError:
             return
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             index = None
         if index is None or not index.blobs.issubset(sweep(self._shelf)):
             logger.warning("the weights in %s are damaged: they will be copied from a member", self._folder)

@@ -203,7 +203,7 @@ class _Ring:
         finally:
             await cancel_all(tasks)
 
-    def _check(self, receiving: "asyncio.Task[None]") -> None:
+    def _check(self, receiving: asyncio.Task[None]) -> None:
         """Convert a receive failure into a RingError that names the responsible peer."""
         before = self._position.before
         try:

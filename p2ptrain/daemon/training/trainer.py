@@ -5,7 +5,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -46,7 +46,6 @@ _ARGUMENTS: tuple[str, ...] = ("-m", "p2ptrain.trainer.process.worker")
 KILLED = -9
 """The exit code after SIGKILL, which is all that a process sees of the out-of-memory killer."""
 
-T = TypeVar("T")
 StageReply = messages.StreamSend | Staged | LearnFailed
 
 MALLOC_ENVIRONMENT = {
@@ -162,7 +161,7 @@ class TrainerProcess:
             raise P2PTrainError(shown.reason, shown.hint)
         return shown
 
-    async def _ask(self, command: messages.Command, kind: type[T], name: str = "") -> T:
+    async def _ask[T](self, command: messages.Command, kind: type[T], name: str = "") -> T:
         """Send a command and wait for a reply of this kind about the blob or tag `name`."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._pending.append(((kind, name), future))

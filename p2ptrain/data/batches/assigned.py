@@ -60,7 +60,7 @@ class AssignedShards:
         loader = BatchLoader([rows(place.row, place.epoch)], self._device, self._collate)
         return loader.take(torch.zeros(1, dtype=torch.int64))
 
-    def _start(self, shards: list[int]) -> "Future[tuple[dict[int, Rows], Seconds]]":
+    def _start(self, shards: list[int]) -> Future[tuple[dict[int, Rows], Seconds]]:
         """Open shards one by one. Without a daemon nothing is downloaded, and a simulation stays exact."""
         loaded: Future[tuple[dict[int, Rows], Seconds]] = Future()
 

@@ -28,7 +28,7 @@ class StreamSelection(StreamedSelection):
     def __len__(self) -> int:
         return self._count or len(self._stream)
 
-    def first(self, count: int) -> "StreamSelection":
+    def first(self, count: int) -> StreamSelection:
         """Return the next `count` examples, to evaluate on."""
         some = copy(self)
         some._count = min(count, len(self))

@@ -143,7 +143,7 @@ class ShardStream:
             before = supply.may_fetch.set(other in usual)
             try:
                 rows = self.data.open(other)
-            except (supply.UnavailableError, ManifestError):
+            except supply.UnavailableError, ManifestError:
                 self._absent.add(other)
                 continue
             finally:

@@ -73,7 +73,7 @@ def _untar(archive: Path, folder: Path) -> None:
     opener = open if archive.suffix == ".tar" else gzip.open
     with opener(archive, "rb") as stream, tarfile.open(fileobj=stream, mode="r:") as packed:
         _check_sizes(member.size for member in packed)
-        # Before Python 3.11.13, links can get past the filter (CVE-2025-4517).
+        # No data set needs a link, and links have got past the filter before (CVE-2025-4517).
         if any(member.issym() or member.islnk() for member in packed):
             raise ValueError("it holds a link")
         packed.extractall(folder, filter="data")

@@ -318,7 +318,7 @@ def _retry_after(headers: Message) -> float | None:
         seconds = (
             float(text) if text.isdecimal() else (read(text) - read(headers.get("Date", ""))).total_seconds()
         )
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     return seconds if seconds > 0 else None
 

@@ -209,9 +209,9 @@ def reading(file: Traversable) -> Iterator[None]:
         ) from None
     except PermissionError:
         raise ConfigError(f"{file} cannot be read: permission denied", PERMISSION_HINT) from None
-    except (EOFError, struct.error):
+    except EOFError, struct.error:
         raise ConfigError(f"{file} cannot be read: it is truncated", _repair_hint(file)) from None
-    except (zlib.error, gzip.BadGzipFile):
+    except zlib.error, gzip.BadGzipFile:
         raise ConfigError(
             f"{file} cannot be read: its compressed data is damaged", _repair_hint(file)
         ) from None

@@ -187,7 +187,7 @@ def load_cached(file: Path, shape: Sequence[int]) -> Bytes | None:
         return None
     try:
         array = np.load(file, mmap_mode="c", allow_pickle=False)
-    except (OSError, ValueError, EOFError):
+    except OSError, ValueError, EOFError:
         return None
     return array if array.dtype == np.uint8 and array.shape == tuple(shape) else None
 

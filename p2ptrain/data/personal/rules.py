@@ -42,7 +42,7 @@ def read(folder: Path | None) -> Rules | None:
         content = portable.retry_while_locked(file.read_bytes)
     try:
         return msgspec.json.decode(content, type=Rules)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise ConfigError(f"{file} is damaged", "`p2ptrain start` writes it again") from None
 
 

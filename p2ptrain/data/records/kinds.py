@@ -94,7 +94,7 @@ def from_bytes(stored: bytes) -> Record:
         return stored.decode(errors="ignore")
     try:
         return _decoder.decode(stored[1:])
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise BadRecordError("it is damaged") from None
 
 

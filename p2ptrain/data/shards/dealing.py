@@ -5,13 +5,11 @@ A shard holds UTF-8 text, JPEG images or float32 numbers, never anything that is
 
 from collections.abc import Callable, Sequence
 from math import ceil
-from typing import Any, TypeVar
+from typing import Any
 
 from p2ptrain.data.storage.index import ShardIndex
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.trainer.seeds import permutation
-
-T = TypeVar("T")
 
 Rows = Callable[[int, int], Any]
 """An opened shard: returns the example in a row, for an epoch."""
@@ -31,7 +29,7 @@ def shard_count(size_bytes: float) -> int:
     return max(1, ceil(size_bytes / min(max(size_bytes / SHARDS, SHARD_BYTES_MIN), SHARD_BYTES_MAX)))
 
 
-def deal(items: Sequence[T], item_bytes: float) -> list[list[T]]:
+def deal[T](items: Sequence[T], item_bytes: float) -> list[list[T]]:
     """Deal items into shards at random, so that each shard is a fair sample however the files were sorted."""
     order = permutation(len(items), "deal").tolist()
     count = min(len(items), shard_count(len(items) * item_bytes))

@@ -2,7 +2,6 @@
 
 import io
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 import numpy as np
@@ -16,8 +15,6 @@ from p2ptrain.data.storage import supply
 from p2ptrain.data.storage.index import Blob, ShardIndex
 from p2ptrain.protocol.errors import ManifestError
 
-T = TypeVar("T")
-
 JPEG_QUALITY = 90
 
 JPEG_BYTES_PER_PIXEL = 0.5
@@ -27,7 +24,7 @@ PROGRESS_FROM = 2000
 """Fewer examples are cut in a moment."""
 
 
-def build_index(
+def build_index[T](
     splits: Mapping[str, Sequence[T]], item_bytes: float, encode: Callable[[Sequence[T]], tuple[bytes, int]]
 ) -> ShardIndex:
     """Store each split's items. `encode` returns the bytes of some items, and how many it has used."""

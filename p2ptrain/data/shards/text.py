@@ -109,10 +109,10 @@ class Survey:
     held_out: tuple[bytes, ...] = ()
     form: str = ""
     records: int = 0
-    parts: "tuple[Part, ...]" = ()
+    parts: tuple[Part, ...] = ()
 
     @property
-    def sources(self) -> "tuple[Part, ...]":
+    def sources(self) -> tuple[Part, ...]:
         return self.parts or (Part("", 1.0, self),)
 
 
@@ -154,14 +154,14 @@ def build_index(survey: Survey, windows: DocumentWindows, held_examples: tuple[i
 
     if survey.hub is not None:
         return hub_index(
-            survey, survey.text_bytes / example_bytes, *map(pack, survey.held_out, held_examples)
+            survey, survey.text_bytes / example_bytes, *map(pack, survey.held_out, held_examples, strict=True)
         )
     corpus = survey.sample
     with corpus.file.open("rb") as stream, StderrProgress("cutting the text", corpus.size) as progress:
         run_bytes = round(RUN_EXAMPLES * example_bytes)
         step = min(corpus.size // (2 * shard_count(corpus.size)), run_bytes)
         blocks = Blocks(stream, corpus.size, max(BLOCK_BYTES_MIN, step))
-        validation, test = map(pack, survey.held_out, held_examples)
+        validation, test = map(pack, survey.held_out, held_examples, strict=True)
         count = shard_count(corpus.size)
         shards = list[Blob]()
         for shard in range(count):

@@ -35,14 +35,14 @@ class Groups(NamedTuple):
     def are_enough(self) -> bool:
         return self.total >= (len(SPLITS) if self.is_named else GROUPS_MIN)
 
-    def joined_by(self, keys: Numbers) -> "Groups":
+    def joined_by(self, keys: Numbers) -> Groups:
         """Return groups in which duplicates, whose keys are equal, are together too."""
         _, first, members = np.unique(keys, return_index=True, return_inverse=True)
         return self._replace(numbers=joined(self.numbers, np.arange(len(keys)), first[members]))
 
     def lowest(self, splits: Numbers, counts: Any) -> Numbers:
         """Return for each example the lowest split of those in its group that `counts`, or `LEFT_OUT`."""
-        found = np.full(self.numbers.max() + 1, LEFT_OUT)
+        found: Numbers = np.full(self.numbers.max() + 1, LEFT_OUT)
         np.minimum.at(found, self.numbers[counts], splits[counts])
         return found[self.numbers]
 

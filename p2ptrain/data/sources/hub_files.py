@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,8 +25,6 @@ from p2ptrain.protocol.manifest import Settings
 from p2ptrain.system import durable, full_disk
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
-T = TypeVar("T")
-
 DOWNLOAD_BYTES_MAX = 5 * 10**9
 PIECE_BYTES = 16 * MIB
 ATTEMPTS = 6
@@ -38,7 +36,7 @@ SPLITS = {"train": "train|training", "validation": "validation|valid|val|dev", "
 NOT_DATA = layout.NOT_DATA
 
 
-def patiently(request: Callable[[], T]) -> T:
+def patiently[T](request: Callable[[], T]) -> T:
     """Repeat a request as the hub's rate limit asks, and after a fault with growing waits. Raises HubError.
 
     huggingface_hub's `http_backoff` covers neither all its calls nor a download that breaks off.

@@ -97,7 +97,7 @@ class Entries(Struct):
         order = keys.argsort()  # sorted keys are found many times sooner
         at = np.empty_like(order)
         at[order] = np.searchsorted(known["key"], keys[order]).clip(max=len(known) - 1)
-        return np.where(known["key"][at] == keys, known["split"][at], NEW).astype(np.int64)
+        return np.asarray(np.where(known["key"][at] == keys, known["split"][at], NEW), np.int64)
 
     def lacks_trained(self, keys: Numbers) -> bool:
         """Return whether an example that was ever trained on may be missing among these."""
@@ -145,7 +145,7 @@ class Ledger:
     scored: Path | None = None
 
     @classmethod
-    def of_swarm(cls, kind: str) -> "Ledger | None":
+    def of_swarm(cls, kind: str) -> Ledger | None:
         """Return that of this process's swarm; None if it has none."""
         folder = swarm_files.folder_in_use()
         if folder is None:

@@ -5,13 +5,12 @@ A file in a zip archive has a path as if the archive were a folder: `corpus.zip/
 
 import bz2
 import gzip
-import importlib
 import io
 import lzma
 import re
-import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from compression import zstd
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from pathlib import Path
@@ -28,12 +27,8 @@ ZSTD_WINDOW_LOG = 31
 """`zstd --long=31`, which large dumps use."""
 
 
-def _zstd() -> Any:
-    return importlib.import_module("compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd")
-
-
 def _open_zstd(stored: IO[bytes]) -> Any:
-    return _zstd().ZstdFile(stored, options={_zstd().DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG})
+    return zstd.ZstdFile(stored, options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG})
 
 
 FORMATS: dict[bytes, Callable[[IO[bytes]], Any]] = {
@@ -91,9 +86,7 @@ class _Unpacked(io.RawIOBase):
             count: int = self._stream.readinto(buffer)
         except OSError as error:  # gzip and bz2 raise it without a number
             raise (error if error.errno else _damaged(self._file)) from None
-        except (EOFError, zlib.error, lzma.LZMAError, BadZipFile):
-            raise _damaged(self._file) from None
-        except _zstd().ZstdError:
+        except EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError, BadZipFile:
             raise _damaged(self._file) from None
         _check_size(self._file, self._stored, self._stream.tell())
         return count
@@ -148,7 +141,7 @@ def _listing(file: Path) -> tuple[ZipFile, dict[Path, ZipInfo]]:
     """The archive stays open, because opening it for each of its files would take quadratic time."""
     try:
         archive = ZipFile(file)
-    except (BadZipFile, ValueError, NotImplementedError):
+    except BadZipFile, ValueError, NotImplementedError:
         raise _damaged(file) from None
     _check_size(file, file.stat().st_size, sum(one.file_size for one in archive.infolist()))
     members = {}
@@ -169,5 +162,5 @@ def _open_member(file: Path) -> IO[bytes]:
         raise unreadable(file, "its kind of compression is not supported", "unpack it first") from None
     except RuntimeError:
         raise unreadable(file, "it has a password", "unpack it first") from None
-    except (BadZipFile, ValueError):
+    except BadZipFile, ValueError:
         raise _damaged(file) from None

@@ -48,7 +48,7 @@ class ReadingReport(Struct):
         """Record something that was used, but in part, changed, or by a guess."""
         self._add(Entry(False, noun, what, count, list(places)))
 
-    def extend(self, other: "ReadingReport") -> None:
+    def extend(self, other: ReadingReport) -> None:
         for entry in other.entries.values():
             self._add(entry)
 

@@ -97,7 +97,7 @@ def assign(keys: Numbers, given: Any, share: float = 0.1, classes: Any = None) -
     np.maximum.at(highest, group, given)
     is_leaked = given < highest[group]
     # A very frequent example would be most of the held-out data.
-    count_max = max(share * len(keys) / 2, np.sort(counts)[: max(3, len(counts) // 2)].max(initial=0))
+    count_max = max(share * len(keys) / 2, int(np.sort(counts)[: max(3, len(counts) // 2)].max(initial=0)))
     free = np.sort(first[(highest == TRAIN) & (counts <= count_max)])
     lacking = [one for one in (VALIDATION, TEST) if one not in highest]
     for some in [free] if classes is None else [free[classes[free] == one] for one in np.unique(classes)]:

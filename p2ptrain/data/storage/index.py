@@ -48,7 +48,7 @@ class Blob(Struct, frozen=True, array_like=True):
     examples: Examples = 0
 
     @classmethod
-    def of(cls, reference: str, examples: int = 0) -> "Blob":
+    def of(cls, reference: str, examples: int = 0) -> Blob:
         blob, size_bytes = swarm_files.parse(reference)
         return cls(bytes.fromhex(blob), size_bytes, examples)
 
@@ -139,14 +139,14 @@ class ShardIndex(Struct, frozen=True):
     mix: Annotated[int, Meta(ge=1, le=16)] = 1
     name: Annotated[str, Meta(max_length=200)] = ""
     weight: Annotated[int, Meta(ge=1, le=WEIGHTS)] = 1
-    others: "Annotated[tuple[ShardIndex, ...], Meta(max_length=SOURCES_MAX - 1)]" = ()
+    others: Annotated[tuple[ShardIndex, ...], Meta(max_length=SOURCES_MAX - 1)] = ()
 
     def __post_init__(self) -> None:
         if bool(self.shards) == (self.hub is not None):
             raise ValueError("it needs exactly one source of shards")
 
     @property
-    def sources(self) -> "tuple[ShardIndex, ...]":
+    def sources(self) -> tuple[ShardIndex, ...]:
         return (self, *self.others)
 
     def hub_of(self, reference: str) -> HubSet:

@@ -118,7 +118,7 @@ def _short_ends(collection: Collection, passages: list[Passage]) -> Iterator[hel
     ends, keys, _ = collection.index().T
     with collection.file.open("rb") as stream:
         for passage in (one for one in passages if not one.is_whole and len(one.text) < held_out.BYTES_MIN):
-            for record in np.flatnonzero(keys == passage.record)[:1]:
+            for record in np.flatnonzero(keys == passage.record)[:1].tolist():
                 first, last = _bounds(ends, record)
                 for start in (first, max(first, last - len(passage.text))):
                     stream.seek(start)

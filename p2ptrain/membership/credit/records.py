@@ -9,7 +9,7 @@ from calendar import isleap
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 from itertools import chain, islice
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
@@ -130,8 +130,6 @@ DOMAINS: dict[type[CreditStatement], bytes] = {
     CreditRecord: b"p2ptrain-credit-v2\0",
 }
 
-S = TypeVar("S", bound=CreditStatement)
-
 
 def week_of(unix_s: float) -> int:
     """Return the number of a week. Weeks start on Monday at 00:00 UTC."""
@@ -202,7 +200,7 @@ class CreditCodec:
     def _open_receipt(self, raw: bytes) -> Receipt:
         return self._open(raw, Receipt, RECEIPT_BYTES_MAX)
 
-    def _open(self, raw: bytes, kind: type[S], bytes_max: int) -> S:
+    def _open[S: CreditStatement](self, raw: bytes, kind: type[S], bytes_max: int) -> S:
         if len(raw) > bytes_max:
             raise RemoteProtocolError(Offence.OVERSIZED, "it is too large")
         signature, body = raw[:SIGNATURE_BYTES], raw[SIGNATURE_BYTES:]

@@ -203,7 +203,7 @@ def decode(content: bytes, parameters: list[nn.Parameter], layers: list[Layer]) 
         examples = int(tensors.pop("examples"))
         values = [tensors[f"values.{at}"] for at in range(len(parameters))]
         directions = [tensors["directions.0"]]
-    except (safetensors.SafetensorError, TypeError, KeyError, ValueError, RuntimeError, OverflowError):
+    except safetensors.SafetensorError, TypeError, KeyError, ValueError, RuntimeError, OverflowError:
         raise WeightsError("cannot be read") from None
     for at in range(1, len(layers)):
         directions.append(tensors.get(f"directions.{at}", directions[-1]))

@@ -154,7 +154,7 @@ class AdmissionBook(Struct, frozen=True):
         """Return how many peers an invite admitted."""
         return self.forgotten.get(invite, 0) + sum(entry.invite == invite for entry in self.members.values())
 
-    def with_room(self, now: float) -> "AdmissionBook":
+    def with_room(self, now: float) -> AdmissionBook:
         """Return the book without its oldest public entries and, if it is full, without expired members."""
         public = [name for name, entry in self.members.items() if entry.public]
         gone = public[: 1 - PUBLIC_ENTRIES_MAX]
@@ -174,7 +174,7 @@ def decode_book(data: bytes) -> AdmissionBook:
     """Decode an admission book. Raises ConfigError if it is damaged."""
     try:
         return msgspec.msgpack.decode(data, type=AdmissionBook)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise ConfigError("the list of admitted peers is damaged", "restore it from a backup") from None
 
 

@@ -170,7 +170,7 @@ def decode_invite(text: str) -> Invite:
         raise _newer()
     try:
         invite = _decode(data)
-    except (ValueError, IndexError, struct.error):
+    except ValueError, IndexError, struct.error:
         raise _damaged() from None
     if invite.version == OWNERS_VERSION and not any(invite.signature):
         return invite

@@ -68,7 +68,7 @@ class EntryPointText(Struct, frozen=True):
     peer: Annotated[str, Meta(pattern=r"^[a-z2-7]{52}\Z")]
 
     @classmethod
-    def of(cls, entry: EntryPoint) -> "EntryPointText":
+    def of(cls, entry: EntryPoint) -> EntryPointText:
         return cls(entry.host, entry.port, peer_text(entry.peer))
 
     def parse(self) -> EntryPoint:

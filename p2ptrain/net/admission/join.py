@@ -421,7 +421,7 @@ async def resolve_entry(entry: EntryPoint) -> list[str]:
         async with asyncio.timeout(LOOKUP_S):
             loop = asyncio.get_running_loop()
             found = await loop.getaddrinfo(entry.host, entry.port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # an invalid name raises UnicodeError
+    except OSError, UnicodeError:  # an invalid name raises UnicodeError
         return []
     return [str(Address(plain_host(str(where[0])), entry.port)) for *_, where in found]
 

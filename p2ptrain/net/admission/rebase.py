@@ -5,7 +5,7 @@ that the swarm has. A field that the founder did not touch keeps the swarm's val
 """
 
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -13,8 +13,6 @@ from msgspec.structs import replace
 from p2ptrain.net.admission.invite import decode_invite
 from p2ptrain.net.admission.swarm_state import Profile, SwarmState
 from p2ptrain.protocol.errors import InviteError
-
-S = TypeVar("S", bound=Struct)
 
 SETS = frozenset({"peers", "invites", "issuers", "servers", "owners", "pages", "dropped"})
 """The fields whose elements are added and removed one at a time."""
@@ -62,7 +60,7 @@ def _profile(
     return profile
 
 
-def _merge(base: S, ours: S, theirs: S, ours_wins: bool) -> S:
+def _merge[S: Struct](base: S, ours: S, theirs: S, ours_wins: bool) -> S:
     fields = {}
     for name in base.__struct_fields__:
         values = getattr(base, name), getattr(ours, name), getattr(theirs, name)

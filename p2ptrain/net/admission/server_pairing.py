@@ -59,15 +59,15 @@ class PairingCode(Struct, frozen=True):
     secret: Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 
     @classmethod
-    def create(cls) -> "PairingCode":
+    def create(cls) -> PairingCode:
         return cls(secrets.token_bytes(SECRET_BYTES))
 
     @classmethod
-    def parse(cls, text: str) -> "PairingCode":
+    def parse(cls, text: str) -> PairingCode:
         """Read what `encode` wrote. Raises ConfigError if it is mistyped or made up."""
         try:
             code = cls(base64.b32decode(text.strip().upper())[:SECRET_BYTES])
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             code = cls(b"")
         if len(code.secret) != SECRET_BYTES or code.encode() != text.strip().lower():
             raise ConfigError(
@@ -162,7 +162,7 @@ class PairingServer:
         try:  # the token comes first, so that an outsider cannot make the server buffer or parse the rest
             async with asyncio.timeout(BODY_S):
                 token = await request.content.readexactly(TOKEN_BYTES)
-        except (TimeoutError, asyncio.IncompleteReadError):
+        except TimeoutError, asyncio.IncompleteReadError:
             raise web.HTTPForbidden from None
         if not hmac.compare_digest(token, self._code.token):
             raise web.HTTPForbidden

@@ -166,7 +166,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
     def revoked(self) -> frozenset[PeerId]:
         return frozenset(PeerId(peer) for peer in self.peers)
 
-    def revoke(self, peer: PeerId) -> "SwarmState":
+    def revoke(self, peer: PeerId) -> SwarmState:
         """Revoke a member. Raises ConfigError if the list is full."""
         if len(self.peers) >= REVOKED_PEERS_MAX and peer not in self.peers:
             raise ConfigError(
@@ -177,12 +177,12 @@ class SwarmState(Struct, frozen=True, array_like=True):
         servers = tuple(one for one in self.servers if one.peer != peer)
         return replace(self, peers=_with(self.peers, peer), issuers=issuers, servers=servers)
 
-    def with_server(self, host: str, port: int, peer: PeerId) -> "SwarmState":
+    def with_server(self, host: str, port: int, peer: PeerId) -> SwarmState:
         """Name a server, in place of whichever was at that address, and of its own former address."""
         others = [one for one in self.servers if one.peer != peer and (one.host, one.port) != (host, port)]
         return replace(self, servers=(_ServerPlace(host, port, peer), *others)[:_SERVERS_MAX])
 
-    def readmit(self, peer: PeerId) -> "SwarmState":
+    def readmit(self, peer: PeerId) -> SwarmState:
         """Undo a revocation."""
         return replace(self, peers=tuple(one for one in self.peers if one != peer))
 
@@ -191,7 +191,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
         """The members that may issue, with their certificates."""
         return {read_delegate(certificate): certificate for certificate in self.issuers}
 
-    def delegate(self, certificate: bytes) -> "SwarmState":
+    def delegate(self, certificate: bytes) -> SwarmState:
         """Add or renew a delegation. Raises ConfigError if the list is full or the member is revoked."""
         peer = read_delegate(certificate)
         others = tuple(one for one in self.issuers if read_delegate(one) != peer)
@@ -201,7 +201,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
             raise ConfigError(f"{DELEGATES_MAX} members may issue: no more fit", "revoke one of them first")
         return replace(self, issuers=(*others, certificate))
 
-    def revoke_invite(self, key: bytes, lasting: Collection[bytes] = ()) -> "SwarmState":
+    def revoke_invite(self, key: bytes, lasting: Collection[bytes] = ()) -> SwarmState:
         """Revoke an invite by its key, and take it out of the profile.
 
         A full list drops its oldest entry, which has long expired, unless that is one of the `lasting` keys.

@@ -85,7 +85,7 @@ class LinkTimeouts(NamedTuple):
     drop_s: Seconds
 
     @classmethod
-    def of(cls, heartbeat_s: Seconds, *, has_dialled: bool, is_watched: bool) -> "LinkTimeouts":
+    def of(cls, heartbeat_s: Seconds, *, has_dialled: bool, is_watched: bool) -> LinkTimeouts:
         """Ping later on the accepting side, which hears the dialler's pings, and with TCP keepalive."""
         ping_s = heartbeat_s * (1 if has_dialled else 1.25) * (3 if is_watched else 1)
         return cls(ping_s, ping_s + heartbeat_s / 2, 20 * heartbeat_s)
@@ -153,7 +153,7 @@ class PeerLink:
         self._outbox.append(frame)
         self._awake.set()
 
-    def take_over(self, older: "PeerLink") -> None:
+    def take_over(self, older: PeerLink) -> None:
         """Adopt the unsent frames of another connection to the same peer."""
         while older._outbox:
             self.send(older._outbox.popleft())

@@ -9,7 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import aiohttp
 import msgspec
@@ -50,7 +50,6 @@ GET_TIMEOUT = aiohttp.ClientTimeout(total=None, connect=DIAL_S, sock_read=60.0)
 CONNECTION_ERRORS = (OSError, aiohttp.ClientError, P2PTrainError)
 """What a request to a peer can raise. `explain` describes them."""
 
-T = TypeVar("T")
 Headers = Mapping[str, str] | None
 PendingResponse = AbstractAsyncContextManager[aiohttp.ClientResponse]
 
@@ -202,7 +201,7 @@ def reply_with(message: object) -> web.Response:
     return web.Response(body=msgspec.msgpack.encode(message))
 
 
-async def read_message(request: web.Request, kind: type[T], bytes_max: int) -> T:
+async def read_message[T](request: web.Request, kind: type[T], bytes_max: int) -> T:
     """Read and decode a request body, or reply with 400."""
     try:
         return decode(await read_body(request, bytes_max), kind)

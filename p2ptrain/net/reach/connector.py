@@ -5,7 +5,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
 
 import aiohttp
@@ -24,8 +24,7 @@ from p2ptrain.net.trust.tls import OtherPeerError, PeerContext
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember
 
-T = TypeVar("T")
-Attempt = Callable[[], Coroutine[Any, Any, T]]
+type Attempt[T] = Callable[[], Coroutine[Any, Any, T]]
 
 CONNECTIONS_MAX = 1024
 """In use at once. In a round of 64, a member has one for messages and two for pieces with each partner."""
@@ -52,7 +51,7 @@ HANDSHAKE_S: Seconds = 25.0
 """TLS handshake timeout, the same as the listener's."""
 
 
-async def race(
+async def race[T](
     attempts: Iterable[Attempt[T]],
     stagger_s: Seconds,
     failed: Callable[[OSError], None] = lambda _: None,
@@ -86,7 +85,7 @@ async def race(
             await asyncio.wait(running)
 
 
-def _discard(discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
+def _discard[T](discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
     """Dispose of the result of a loser that succeeded just as it was cancelled."""
     if not task.cancelled() and task.exception() is None:
         discard(task.result())

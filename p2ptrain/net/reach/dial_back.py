@@ -216,7 +216,7 @@ class DialBack:
             data = msgspec.msgpack.encode(DialBackRequest(port, token))
             reply = await ask(requester, "POST", peer, DIAL_BACK_PATH, data=data, bytes_max=REPLY_BYTES_MAX)
             report = decode(reply.body, DialBackReply) if reply.status == 200 else DialBackReply("")
-        except (UnreachableError, RemoteProtocolError):
+        except UnreachableError, RemoteProtocolError:
             report = DialBackReply("")
         finally:
             del self._awaited[token]

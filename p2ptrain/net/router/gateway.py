@@ -60,7 +60,7 @@ def find_gateway(version: int = 4) -> Gateway | None:
         own = source_host(host if version == 4 else INTERNET_HOSTS[6])
         masks = (one.netmask for many in psutil.net_if_addrs().values() for one in many if one.address == own)
         return Gateway(host, own, looks_virtual(host, next(masks, None), platform.release()))
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return None
 
 

@@ -5,7 +5,7 @@ import hashlib
 import ipaddress
 import struct
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from p2ptrain.net.addresses import Address, plain_host
 from p2ptrain.net.router.gateway import (
@@ -75,8 +75,6 @@ TIMEOUT_S: Seconds = 3.0
 
 SECOND_TRY_S: Seconds = 0.25
 """First retransmission delay, which then doubles (RFC 6886 3.1)."""
-
-T = TypeVar("T")
 
 
 class NatPmp:
@@ -229,7 +227,7 @@ class _ReplyListener(asyncio.DatagramProtocol):
             self.reply.set_exception(MappingError("refused"))
 
 
-async def ask(gateway: Gateway, request: bytes, read: Callable[[bytes], T | None]) -> T:
+async def ask[T](gateway: Gateway, request: bytes, read: Callable[[bytes], T | None]) -> T:
     """Send a UDP request to the gateway, with retries. The kernel drops datagrams from other hosts.
 
     `read` parses a reply, and returns None for a datagram that does not answer this request.

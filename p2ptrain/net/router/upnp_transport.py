@@ -66,9 +66,9 @@ class Element(Struct):
 
     tag: str
     text: str
-    children: list["Element"]
+    children: list[Element]
 
-    def all(self, tag: str) -> Iterator["Element"]:
+    def all(self, tag: str) -> Iterator[Element]:
         """Yield the descendants with this tag, in document order."""
         for child in self.children:
             if child.tag == tag:
@@ -225,7 +225,7 @@ def read_location(data: bytes, *, from_gateway: bool) -> str:
     return url if status == 200 and is_router and split_url(url) else ""
 
 
-async def locations(gateway: Gateway) -> AsyncGenerator[str, None]:
+async def locations(gateway: Gateway) -> AsyncGenerator[str]:
     """Search by SSDP and yield each description URL. Raises OSError if searching is impossible."""
     loop, group = asyncio.get_running_loop(), GROUPS[gateway.version]
     with socket.socket(family_of(gateway.host), socket.SOCK_DGRAM) as one:

@@ -54,7 +54,7 @@ class Root:
         self.certificate = certificate
 
     @classmethod
-    def create(cls, now: datetime) -> "Root":
+    def create(cls, now: datetime) -> Root:
         """Found a swarm."""
         key = Ed25519PrivateKey.generate()
         name = _name("root", key.public_key())
@@ -81,13 +81,13 @@ class Root:
     def sign_manifest(self, manifest: bytes) -> bytes:
         return self.sign(MANIFEST_DOMAIN + manifest)
 
-    def appoint(self, now: datetime) -> "Issuer":
+    def appoint(self, now: datetime) -> Issuer:
         """Create an issuer with a new key."""
         key = Ed25519PrivateKey.generate()
         name = _name("issuer", key.public_key())
         return Issuer(key, self._certify(name, key.public_key(), now, ISSUER_LIFE), self.certificate)
 
-    def appoint_standby(self, now: datetime) -> "Issuer":
+    def appoint_standby(self, now: datetime) -> Issuer:
         """Create the issuer for the founder's absence, which lasts as long as the root.
 
         It is named like a delegate, so revoking its key as a member voids its certificates in every version.
@@ -120,7 +120,7 @@ class Issuer:
         self.root = root
 
     @classmethod
-    def delegated(cls, identity: Identity, certificate: bytes, root: bytes) -> "Issuer":
+    def delegated(cls, identity: Identity, certificate: bytes, root: bytes) -> Issuer:
         """Create an issuer from a member's key and its certificate from `Root.delegate`."""
         key = serialization.load_pem_private_key(identity.private_pem(), password=None)
         assert isinstance(key, Ed25519PrivateKey)
@@ -214,7 +214,7 @@ def _decode(data: bytes, kind: str) -> tuple[Ed25519PrivateKey, _Secret]:
         intact = public_key_of(secret.certificate) == key.public_key().public_bytes_raw()
         if kind == "issuer":
             public_key_of(secret.root)
-    except (msgspec.DecodeError, ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+    except msgspec.DecodeError, ValueError, x509.InvalidVersion, UnsupportedAlgorithm:
         intact = False
     if not intact:
         raise ConfigError(f"the {kind} file of this swarm is damaged", "restore it from a backup")

@@ -50,11 +50,11 @@ class Identity:
         self._key = key
 
     @classmethod
-    def create(cls) -> "Identity":
+    def create(cls) -> Identity:
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
-    def load(cls, path: Path) -> "Identity":
+    def load(cls, path: Path) -> Identity:
         """Read an identity file. Raises ConfigError if it is missing, unreadable or damaged."""
         try:
             key = serialization.load_pem_private_key(read_private(path), password=None)
@@ -63,7 +63,7 @@ class Identity:
                 f"the identity file {path} cannot be read: {error.strerror}",
                 "check the folder and its permissions",
             ) from None
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             key = None
         if not isinstance(key, Ed25519PrivateKey):
             raise ConfigError(
@@ -91,7 +91,7 @@ def verify(public_key: bytes, signature: bytes, data: bytes) -> bool:
     """Return whether an Ed25519 signature is valid. Malformed input counts as invalid."""
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, data)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

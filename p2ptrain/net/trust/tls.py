@@ -7,7 +7,6 @@ because it would send it in the clear (RFC 6066 3).
 
 import socket
 import ssl
-import sys
 import tempfile
 from collections.abc import Callable
 from datetime import datetime
@@ -16,7 +15,7 @@ from typing import Any, cast
 
 from p2ptrain.net.trust.certificates import Membership, host_name, read_leaf
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.system import portable
 
@@ -35,7 +34,7 @@ class PeerContext(ssl.SSLContext):
     refused: PeerTest
     distrusted: PeerTest
 
-    def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> "PeerObject":  # type: ignore[override]
+    def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> PeerObject:  # type: ignore[override]
         """Wrap as usual, but keep the host name from OpenSSL."""
         wrapped = cast("PeerObject", super().wrap_bio(*args, **more))
         wrapped.dialled = server_hostname
@@ -43,7 +42,7 @@ class PeerContext(ssl.SSLContext):
 
     def wrap_socket(  # type: ignore[override]
         self, sock: socket.socket, *, server_side: bool = False, server_hostname: str | None = None
-    ) -> "PeerSocket":
+    ) -> PeerSocket:
         """Perform the handshake on a connected socket, keeping the host name from OpenSSL."""
         wrapped = cast("PeerSocket", super().wrap_socket(sock, server_side, do_handshake_on_connect=False))
         wrapped.dialled = server_hostname
@@ -139,11 +138,6 @@ def allow_non_members(context: PeerContext, admits: bool) -> None:
 
 
 def _context(protocol: int, refused: PeerTest, distrusted: PeerTest) -> PeerContext:
-    if sys.version_info[:3] < (3, 11, 5):
-        raise P2PTrainError(
-            f"Python {sys.version.split()[0]} has a TLS vulnerability (CVE-2023-40217)",
-            "install Python 3.11.5 to 3.14",
-        )
     context = PeerContext(protocol)
     context.check_hostname = False  # the pin does that
     context.refused = refused

@@ -67,7 +67,7 @@ def plan_summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def cost_of(manifest: Manifest, hardware: "Hardware") -> "TaskCost":
+def cost_of(manifest: Manifest, hardware: Hardware) -> TaskCost:
     """Count what `measure` would find for a planned language model, without building it."""
     from p2ptrain.models.gpt import SIZES
     from p2ptrain.trainer.solo import COPIES, F32_BYTES, TaskCost
@@ -90,7 +90,7 @@ def cost_of(manifest: Manifest, hardware: "Hardware") -> "TaskCost":
 
 
 def assess_strategies(
-    profile: "TaskCost", options: dict[str, Any], *, shares_text: bool = False
+    profile: TaskCost, options: dict[str, Any], *, shares_text: bool = False
 ) -> list[Advice]:
     network = SwarmSpec(
         weights_bytes=profile.weights_bytes,
@@ -115,7 +115,7 @@ def assess_strategies(
     return cost_model.advise(facts)
 
 
-def estimate_gpt_sizes(hardware: "Hardware", bandwidth: float) -> list[GptEstimate]:
+def estimate_gpt_sizes(hardware: Hardware, bandwidth: float) -> list[GptEstimate]:
     """Return the memory and the times of each size. `bandwidth` is in bytes per second."""
     from p2ptrain.models.gpt import SIZES
     from p2ptrain.planning.footprint import Layout, of_gpt

@@ -33,8 +33,8 @@ def planned(
     *,
     has_strategy: bool,
     group: dict[str, Any] | None = None,
-    here: "Hardware | None" = None,
-    on_base: "Callable[[Recommendation], None] | None" = None,
+    here: Hardware | None = None,
+    on_base: Callable[[Recommendation], None] | None = None,
 ) -> Manifest:
     """Plan a run. `here` stands for this computer if that cannot be timed.
 

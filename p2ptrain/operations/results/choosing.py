@@ -43,11 +43,11 @@ BYTES_PER_VALUE_MAX = 7
 class Chosen(NamedTuple):
     """A model, and which weights it has, in words."""
 
-    model: "TrainedModel"
+    model: TrainedModel
     words: str
 
 
-def local_model(home: Home, folder: "SwarmFolder", device: str, *, saves: bool = True) -> "TrainedModel":
+def local_model(home: Home, folder: SwarmFolder, device: str, *, saves: bool = True) -> TrainedModel:
     """Load the result as this computer has it. With `saves`, a running daemon first writes a checkpoint."""
     model = build_model(setup_of(home, folder, device))
     if saves:
@@ -57,7 +57,7 @@ def local_model(home: Home, folder: "SwarmFolder", device: str, *, saves: bool =
     return model
 
 
-def swarm_model(home: Home, folder: "SwarmFolder", device: str, *, fetches: bool = True) -> Chosen:
+def swarm_model(home: Home, folder: SwarmFolder, device: str, *, fetches: bool = True) -> Chosen:
     """Load the swarm's result, from another member if this computer may be behind. Raises P2PTrainError."""
     model = build_model(setup_of(home, folder, device))
     save_now(home, folder)
@@ -87,16 +87,16 @@ def swarm_model(home: Home, folder: "SwarmFolder", device: str, *, fetches: bool
 # -- what this computer has ------------------------------------------------------------------------------
 
 
-def _record(folder: "SwarmFolder", model: "TrainedModel") -> Result:
+def _record(folder: SwarmFolder, model: TrainedModel) -> Result:
     stored = result.read(folder)
     return stored.result if stored else record_from_checkpoint(folder.blobs, model.memory)
 
 
-def _accepted(folder: "SwarmFolder", record: Result, model: "TrainedModel") -> Fetched | None:
+def _accepted(folder: SwarmFolder, record: Result, model: TrainedModel) -> Fetched | None:
     return result.accepted(folder, record, 0 if folder.manifest().has_history else model.step or 0)
 
 
-def _load(model: "TrainedModel", folder: "SwarmFolder", *, compares: bool) -> str:
+def _load(model: TrainedModel, folder: SwarmFolder, *, compares: bool) -> str:
     """Load the result, and say which weights those are.
 
     With `compares`, a checkpoint that is newer than the record is first measured beside the best weights.
@@ -126,7 +126,7 @@ def _load(model: "TrainedModel", folder: "SwarmFolder", *, compares: bool) -> st
         return f"{LAST}, which cannot be compared with the best: {error.message}"
 
 
-def _load_solved(model: "TrainedModel", folder: "SwarmFolder") -> str:
+def _load_solved(model: TrainedModel, folder: SwarmFolder) -> str:
     """Load a solved head that has the summaries which are here now. Return "" if there never were any."""
     from p2ptrain.home.stages import PastStage
 
@@ -142,7 +142,7 @@ def _load_solved(model: "TrainedModel", folder: "SwarmFolder") -> str:
     return solving.solve_here(model, folder, pool)
 
 
-def _take_best(model: "TrainedModel", folder: "SwarmFolder", record: Result, best: Best) -> str:
+def _take_best(model: TrainedModel, folder: SwarmFolder, record: Result, best: Best) -> str:
     _load_file(model, folder.blobs / best.offer.blob)
     model.step = _step_of(folder, best, model)
     view = result.view_of(Stored(record))
@@ -152,7 +152,7 @@ def _take_best(model: "TrainedModel", folder: "SwarmFolder", record: Result, bes
     return scores.result(replace(view, step=None), is_text=model.task.text is not None)
 
 
-def _compare(model: "TrainedModel", folder: "SwarmFolder", best: Best) -> str:
+def _compare(model: TrainedModel, folder: SwarmFolder, best: Best) -> str:
     """Keep the checkpoint's weights, unless the best ones are measured as clearly better."""
     from p2ptrain.trainer.weights.evaluate import difference_error
 
@@ -168,11 +168,11 @@ def _compare(model: "TrainedModel", folder: "SwarmFolder", best: Best) -> str:
     return f"the best weights, with validation loss {number(found.loss)}; the last have {number(last.loss)}"
 
 
-def _figure(score: "Score") -> Figure:
+def _figure(score: Score) -> Figure:
     return Figure(score.loss, score.accuracy if math.isfinite(score.accuracy) else None)
 
 
-def _step_of(folder: "SwarmFolder", best: Best, model: "TrainedModel") -> int | None:
+def _step_of(folder: SwarmFolder, best: Best, model: TrainedModel) -> int | None:
     """Return the step of the best weights. If the record lacks it, the history tells."""
     from p2ptrain.home.history import read
 
@@ -194,13 +194,13 @@ def _content(file: Path) -> bytes:
     return data
 
 
-def _decoded(model: "TrainedModel", file: Path) -> "Tensor":
+def _decoded(model: TrainedModel, file: Path) -> Tensor:
     from p2ptrain.trainer.weights import packing
 
     return packing.decode(_content(file), model.vector.spec, model.setup.codec)
 
 
-def _load_file(model: "TrainedModel", file: Path) -> None:
+def _load_file(model: TrainedModel, file: Path) -> None:
     model.vector.load(_decoded(model, file))
     model.memory = b""  # the checkpoint's memory describes other weights
 
@@ -208,7 +208,7 @@ def _load_file(model: "TrainedModel", file: Path) -> None:
 # -- what others have ------------------------------------------------------------------------------------
 
 
-def _may_be_behind(home: Home, folder: "SwarmFolder", model: "TrainedModel") -> bool:
+def _may_be_behind(home: Home, folder: SwarmFolder, model: TrainedModel) -> bool:
     manifest = folder.manifest()
     if manifest.has_summaries:  # a running daemon gets new summaries by itself
         return folder.has_others() and daemon_status(home, folder) is None
@@ -221,7 +221,7 @@ def _may_be_behind(home: Home, folder: "SwarmFolder", model: "TrainedModel") -> 
     return not (has_ended or fetching.is_in_step(home, folder))
 
 
-def _with_new_summaries(home: Home, folder: "SwarmFolder", model: "TrainedModel") -> str:
+def _with_new_summaries(home: Home, folder: SwarmFolder, model: TrainedModel) -> str:
     """Ask the swarm for its summaries, and load the head again if they differ. Return its words, if so."""
     before, stage = solving.stored_pool(folder).base, folder.stage()
     try:
@@ -235,7 +235,7 @@ def _with_new_summaries(home: Home, folder: "SwarmFolder", model: "TrainedModel"
     return "" if solving.stored_pool(folder).base == before else _load_solved(model, folder)
 
 
-def _age(folder: "SwarmFolder", model: "TrainedModel") -> str:
+def _age(folder: SwarmFolder, model: TrainedModel) -> str:
     """Say how old the loaded weights are, as in `from 2027-01-04 18:30 (3 h ago)`."""
     stored = result.read(folder)
     source = _accepted(folder, stored.result if stored else Result(), model)
@@ -248,7 +248,7 @@ def _age(folder: "SwarmFolder", model: "TrainedModel") -> str:
     return f"from {datetime.fromtimestamp(time):%Y-%m-%d %H:%M}" + (f" ({past})" if past else "")
 
 
-def _consider(model: "TrainedModel", folder: "SwarmFolder", offered: Fetched) -> str:
+def _consider(model: TrainedModel, folder: SwarmFolder, offered: Fetched) -> str:
     """Accept downloaded weights unless they are measured as worse than the model's. Return why not."""
     manifest = folder.manifest()
     is_text = model.task.text is not None
@@ -280,7 +280,7 @@ def _consider(model: "TrainedModel", folder: "SwarmFolder", offered: Fetched) ->
     return problem
 
 
-def _load_fetched(model: "TrainedModel", folder: "SwarmFolder", fetched: Fetched) -> None:
+def _load_fetched(model: TrainedModel, folder: SwarmFolder, fetched: Fetched) -> None:
     from p2ptrain.trainer.diloco import snapshot
     from p2ptrain.trainer.diloco.rule import Values
 
@@ -296,7 +296,7 @@ def _load_fetched(model: "TrainedModel", folder: "SwarmFolder", fetched: Fetched
     model.step = fetched.held.standing.work
 
 
-def _described(fetched: Fetched, model: "TrainedModel") -> str:
+def _described(fetched: Fetched, model: TrainedModel) -> str:
     view = result.view_of(fetched)
     assert view is not None
     return scores.result(view, is_text=model.task.text is not None)

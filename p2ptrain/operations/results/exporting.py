@@ -33,8 +33,8 @@ GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
 
 
 def weights_to_export(
-    home: Home, folder: "SwarmFolder", device: str, snapshot: str | None, *, last: bool
-) -> tuple["TrainedModel", str]:
+    home: Home, folder: SwarmFolder, device: str, snapshot: str | None, *, last: bool
+) -> tuple[TrainedModel, str]:
     """Return the model to export, and which weights it has."""
     from p2ptrain.home.stages import PastStage
 
@@ -54,7 +54,7 @@ def weights_to_export(
     return swarm_model(home, folder, device, fetches=not isinstance(folder, PastStage))
 
 
-def at_stage(folder: "SwarmFolder", stage: int | None) -> tuple["SwarmFolder", dict[str, str]]:
+def at_stage(folder: SwarmFolder, stage: int | None) -> tuple[SwarmFolder, dict[str, str]]:
     """Return a stage's folder, and the card's lines on earlier stages, whose data has terms too."""
     from p2ptrain.home.stages import PastStage
 
@@ -69,7 +69,7 @@ def at_stage(folder: "SwarmFolder", stage: int | None) -> tuple["SwarmFolder", d
     return folder if stage == folder.stage() else PastStage(folder, stage), history
 
 
-def samples_at(folder: "SwarmFolder", step: int) -> int | None:
+def samples_at(folder: SwarmFolder, step: int) -> int | None:
     """Return how many samples this node had trained on at a step, or None without a history."""
     from p2ptrain.home.history import read
 
@@ -77,7 +77,7 @@ def samples_at(folder: "SwarmFolder", step: int) -> int | None:
     return round(last.samples * step / last.step) if last and last.step else None
 
 
-def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | None", **extra: Any) -> str:
+def save_with_card(result: TrainedModel, path: Path, measured: Evaluation | None, **extra: Any) -> str:
     """Write the weights to `path` and a `.json` card next to them. Return a message for the user.
 
     `measured` is the result on test data, and `extra` holds further fields of the card.
@@ -91,6 +91,7 @@ def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | N
 
     digest = result.save(path)
     setup = result.setup
+    given: dict[str, Any] = {"steps": result.step} | extra
     card = ModelCard(
         file=path.name,
         sha256=digest,
@@ -100,7 +101,7 @@ def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | N
         task_version=result.task.version,
         settings=shareable(setup.task_config),
         parameters=result.parameters,
-        **({"steps": result.step} | extra),
+        **given,
         loss=measured.loss if measured else None,
         error=measured.error if measured else None,
         accuracy=measured.accuracy if measured else None,
@@ -125,7 +126,7 @@ def check_folder(out: Path) -> None:
 
 
 def write_folder(
-    result: "TrainedModel | LoopResult", card: Card, form: str, out: Path
+    result: TrainedModel | LoopResult, card: Card, form: str, out: Path
 ) -> tuple[str, list[Path]]:
     """Return a note on using the folder, and its new files. If this fails, an earlier export stays intact."""
     from p2ptrain.data import licence as data_licence
@@ -170,7 +171,7 @@ def outdated_files(form: str) -> re.Pattern[str]:
     return GGUF_FILES if form.startswith("gguf") else EXPORTED_FILES
 
 
-def _export(result: "TrainedModel | LoopResult", form: str, folder: Path, manifest: Manifest) -> str:
+def _export(result: TrainedModel | LoopResult, form: str, folder: Path, manifest: Manifest) -> str:
     if not (form == "gguf" and manifest.is_attached):
         return result.export(form, folder)
     from p2ptrain.models.gguf import conversion as gguf_export

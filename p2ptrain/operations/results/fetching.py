@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 ASKING = "asking the swarm for its newest model"
 
 
-def is_in_step(home: Home, folder: "SwarmFolder") -> bool:
+def is_in_step(home: Home, folder: SwarmFolder) -> bool:
     """Return whether this computer trains with the swarm's newest weights, as far as it can know."""
     status = daemon_status(home, folder)
     if status is None or status.node.state != "training":
@@ -25,7 +25,7 @@ def is_in_step(home: Home, folder: "SwarmFolder") -> bool:
     return status.node.is_current or not folder.manifest().has_history
 
 
-def fetch(home: Home, folder: "SwarmFolder", bytes_max: int) -> str:
+def fetch(home: Home, folder: SwarmFolder, bytes_max: int) -> str:
     """Return `fetched`, `current` or `unanswered`; see `FetchState`. Raises P2PTrainError."""
     if daemon_status(home, folder) is not None:
         return _ask_daemon(home, bytes_max)
@@ -48,7 +48,7 @@ def _ask_daemon(home: Home, bytes_max: int) -> str:
         return poll(outcome, math.inf)
 
 
-async def _visit(home: Home, folder: "SwarmFolder", bytes_max: int) -> str:
+async def _visit(home: Home, folder: SwarmFolder, bytes_max: int) -> str:
     from p2ptrain.daemon.daemon import Daemon, StartMode
     from p2ptrain.daemon.training.trainer import NoTrainer
     from p2ptrain.home.config import without_training_rules

@@ -53,14 +53,14 @@ class Card:
     manifest: Manifest
     profile: Profile
     contributors: list[tuple[str, float]]
-    measured: "Evaluation | None"
+    measured: Evaluation | None
     history: dict[str, str] = field(default_factory=dict)
     licence_file: str = ""
 
     @classmethod
     def of(
-        cls, home: Home, folder: SwarmFolder, measured: "Evaluation | None", licence: str, about: str
-    ) -> "Card":
+        cls, home: Home, folder: SwarmFolder, measured: Evaluation | None, licence: str, about: str
+    ) -> Card:
         own, everyone = read_credit(home, folder)
         rows = {
             row.id: row

@@ -33,14 +33,14 @@ def spare_device(home: Home, device: str) -> str:
     return "cpu" if device == "auto" and trains_on_gpu(home) else device
 
 
-def attached_result(home: Home, folder: "SwarmFolder") -> "LoopResult":
+def attached_result(home: Home, folder: SwarmFolder) -> LoopResult:
     load_torch()
     from p2ptrain.trainer.loop.result import LoopResult
 
     return LoopResult(setup_of(home, folder, "cpu"))
 
 
-def build_model(setup: Setup) -> "TrainedModel":
+def build_model(setup: Setup) -> TrainedModel:
     load_torch()
     from p2ptrain.trainer.result import build
 
@@ -48,11 +48,11 @@ def build_model(setup: Setup) -> "TrainedModel":
         return build(setup)
 
 
-def has_checkpoint(folder: "SwarmFolder") -> bool:
+def has_checkpoint(folder: SwarmFolder) -> bool:
     return any(folder.checkpoint.glob("checkpoint*.safetensors"))
 
 
-def trained_result(home: Home, folder: "SwarmFolder", device: str, *, saves: bool = True) -> "TrainedModel":
+def trained_result(home: Home, folder: SwarmFolder, device: str, *, saves: bool = True) -> TrainedModel:
     """Load the last checkpoint. With `saves`, a running daemon first writes a new one."""
     result = build_model(setup_of(home, folder, device))
     if saves:
@@ -61,7 +61,7 @@ def trained_result(home: Home, folder: "SwarmFolder", device: str, *, saves: boo
     return result
 
 
-def load_last(result: "TrainedModel", folder: "SwarmFolder") -> None:
+def load_last(result: TrainedModel, folder: SwarmFolder) -> None:
     """Load the last checkpoint into a model. Raises WeightsError if there is none."""
     from p2ptrain.node.strategies import is_personal
 
@@ -73,8 +73,8 @@ def load_last(result: "TrainedModel", folder: "SwarmFolder") -> None:
 
 
 def shared_result(
-    home: Home, folder: "SwarmFolder", device: str, work: int, count: int, parts: Iterable["Values"]
-) -> "TrainedModel":
+    home: Home, folder: SwarmFolder, device: str, work: int, count: int, parts: Iterable[Values]
+) -> TrainedModel:
     """Load `count` fragments of shared weights, which have been trained on `work` examples."""
     result = build_model(setup_of(home, folder, device))
     if result.vector.spec.count > result.parameters and has_checkpoint(folder):
@@ -84,7 +84,7 @@ def shared_result(
     return result
 
 
-def save_now(home: Home, folder: "SwarmFolder") -> None:
+def save_now(home: Home, folder: SwarmFolder) -> None:
     """Have a running daemon write a checkpoint. A large model's last checkpoint can be hours old."""
     if daemon_status(home, folder) is not None:
         try:
@@ -94,7 +94,7 @@ def save_now(home: Home, folder: "SwarmFolder") -> None:
             warn(f"using the last checkpoint, since no new one was saved: {error.message}")
 
 
-def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
+def setup_of(home: Home, folder: SwarmFolder, device: str) -> Setup:
     """Return the same setup that the swarm's trainer gets."""
     from p2ptrain.daemon.training.trainer import trainer_setup
     from p2ptrain.home.config import load_config

@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 FILE = "personal"
 
 
-def check_possible(folder: "SwarmFolder") -> None:
+def check_possible(folder: SwarmFolder) -> None:
     manifest = folder.manifest()
     if not (manifest.needs_files and folder.own_data().path) or manifest.by_columns:
         raise ConfigError("--personal needs a swarm in which you train on your own files", "leave it out")
 
 
-def make_personal(folder: "SwarmFolder", model: "TrainedModel") -> str:
+def make_personal(folder: SwarmFolder, model: TrainedModel) -> str:
     """Replace a model's common weights, unless they are better on the validation data. Say which it has."""
     from safetensors import SafetensorError, safe_open
     from safetensors.torch import save_file
@@ -44,14 +44,14 @@ def make_personal(folder: "SwarmFolder", model: "TrainedModel") -> str:
     return words
 
 
-def _key(folder: "SwarmFolder", model: "TrainedModel") -> str:
+def _key(folder: SwarmFolder, model: TrainedModel) -> str:
     files = [(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in data_stamp.files_of(folder)]
     digest = hashlib.sha256(ascii((files, model.cfg, getattr(model.cfg, "replacing", None))).encode())
     digest.update(model.vector.flat.detach().cpu().numpy().data)
     return digest.hexdigest()
 
 
-def _train(folder: "SwarmFolder", model: "TrainedModel") -> str:
+def _train(folder: SwarmFolder, model: TrainedModel) -> str:
     from p2ptrain.trainer import at_home
     from p2ptrain.trainer.data import loader
     from p2ptrain.trainer.seeds import Randomness

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 Sampler = Callable[[str], str]
 
 
-def trains_text(home: Home, folder: "SwarmFolder") -> bool:
+def trains_text(home: Home, folder: SwarmFolder) -> bool:
     manifest = folder.manifest()
     return manifest.task == "text" and manifest.reads_files and daemon_status(home, folder) is not None
 
 
-def running_sampler(home: Home, folder: "SwarmFolder", device: str) -> Sampler:
+def running_sampler(home: Home, folder: SwarmFolder, device: str) -> Sampler:
     """Let the trainer answer between two steps. If it cannot, or lacks the result, load that."""
     saved: TrainedModel | None = None
 
@@ -43,7 +43,7 @@ def running_sampler(home: Home, folder: "SwarmFolder", device: str) -> Sampler:
     return sample
 
 
-def loop_sampler(home: Home, folder: "SwarmFolder", setup: Setup) -> tuple[Sampler, bool]:
+def loop_sampler(home: Home, folder: SwarmFolder, setup: Setup) -> tuple[Sampler, bool]:
     """Return a sampler for the model of an attached training loop, and whether it is a language model.
 
     Raises:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from p2ptrain.trainer.result import TrainedModel
 
 
-def has_summaries(folder: "SwarmFolder") -> bool:
+def has_summaries(folder: SwarmFolder) -> bool:
     """Return whether the result comes from summaries. Before the first adapter, it does not."""
     manifest = folder.manifest()
     if manifest.combines_adapters:
@@ -25,7 +25,7 @@ def has_summaries(folder: "SwarmFolder") -> bool:
     return manifest.solves_head and (folder.path / FOLDER / "entries").exists()
 
 
-def stored_pool(folder: "SwarmFolder") -> Pool:
+def stored_pool(folder: SwarmFolder) -> Pool:
     """Return the entries on this computer whose summaries count."""
     found = standings(Home(folder.path.parents[1]), folder).values()
     return Pool(entry for entry, reason in found if not reason)
@@ -36,7 +36,7 @@ def is_current(best: Best | None, pool: Pool) -> bool:
     return best is not None and best.solution is not None and best.solution.base == pool.base.name
 
 
-def summaries_of(folder: "SwarmFolder", pool: Pool, model: Model) -> "StoredSummaries":
+def summaries_of(folder: SwarmFolder, pool: Pool, model: Model) -> StoredSummaries:
     from p2ptrain.trainer.head import StoredSummaries
 
     entry = pool.entries.get(folder.membership().member.peer)
@@ -45,7 +45,7 @@ def summaries_of(folder: "SwarmFolder", pool: Pool, model: Model) -> "StoredSumm
     return StoredSummaries(folder.path / FOLDER, model.summaries, others)
 
 
-def solve_here(model: "TrainedModel", folder: "SwarmFolder", pool: Pool) -> str:
+def solve_here(model: TrainedModel, folder: SwarmFolder, pool: Pool) -> str:
     """Load the pretrained model with the head from these summaries, and say so. Raises P2PTrainError."""
     from p2ptrain.trainer.result import build
 

@@ -50,7 +50,7 @@ class Sorter:
         self.counts: Counter[str] = Counter()
         self.present = 0
 
-    def put(self, file: Path, answer: "Answer") -> None:
+    def put(self, file: Path, answer: Answer) -> None:
         if not answer.label:
             warn(f"not sorted: {answer.problem}")
             return

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
 
 
-def grant(home: Home, folder: "SwarmFolder", module: Any, additions: "Additions", yes: bool) -> None:
+def grant(home: Home, folder: SwarmFolder, module: Any, additions: Additions, yes: bool) -> None:
     from p2ptrain.home import stages
 
     additions.check()
@@ -44,7 +44,7 @@ def grant(home: Home, folder: "SwarmFolder", module: Any, additions: "Additions"
     _restart(home, folder)
 
 
-def _widened(folder: "SwarmFolder", module: Any, additions: "Additions", new: Path) -> Settings:
+def _widened(folder: SwarmFolder, module: Any, additions: Additions, new: Path) -> Settings:
     """Return the settings of the wider model, whose files go into the folder `new`."""
     settings = folder.manifest().task_config
     schema = SwarmFileStore(folder.files).get(str(settings["schema"]), "the classes or columns")
@@ -53,7 +53,7 @@ def _widened(folder: "SwarmFolder", module: Any, additions: "Additions", new: Pa
         return dict(settings | module.widened(module.task.configure(settings), additions))
 
 
-def _restart(home: Home, folder: "SwarmFolder") -> None:
+def _restart(home: Home, folder: SwarmFolder) -> None:
     was_running = daemon_status(home, folder) is not None
     enter(home, folder)
     if was_running:  # the member may try to join as soon as this command has ended
@@ -61,12 +61,12 @@ def _restart(home: Home, folder: "SwarmFolder") -> None:
             poll(lambda: _runs_current_stage(home, folder), RESTART_S)
 
 
-def _runs_current_stage(home: Home, folder: "SwarmFolder") -> bool:
+def _runs_current_stage(home: Home, folder: SwarmFolder) -> bool:
     status = daemon_status(home, folder)
     return status is not None and status.progress is not None and status.progress.stage == folder.stage()
 
 
-def _start_from_trained(home: Home, folder: "SwarmFolder", settings: Settings) -> Settings:
+def _start_from_trained(home: Home, folder: SwarmFolder, settings: Settings) -> Settings:
     """Return the setting `start` for the wider model; nothing if no step has been saved yet."""
     from p2ptrain.data.additions import carry_over
     from p2ptrain.models import start

@@ -26,7 +26,7 @@ SURE = 0.9
 """Only this share of the expected work is planned, so that the date seldom cuts the decay short."""
 
 
-def finish_run(home: Home, folder: "SwarmFolder", now: datetime, ends: datetime | None, yes: bool) -> None:
+def finish_run(home: Home, folder: SwarmFolder, now: datetime, ends: datetime | None, yes: bool) -> None:
     """Shorten the goal to what the swarm can train until `ends`, or else to a short decay. It asks first."""
     folder.need_root()
     manifest, status = folder.manifest(), daemon_status(home, folder)

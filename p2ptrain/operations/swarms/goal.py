@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 GOAL_FIELDS = {"steps", "tokens", "target_loss"}
 
 
-def check(folder: "SwarmFolder", changes: dict[str, Any]) -> None:
+def check(folder: SwarmFolder, changes: dict[str, Any]) -> None:
     """Raise ConfigError if this computer cannot give the swarm that goal."""
     manifest = folder.manifest()
     if manifest.only_solves and changes.keys() <= GOAL_FIELDS:
@@ -28,7 +28,7 @@ def check(folder: "SwarmFolder", changes: dict[str, Any]) -> None:
     folder.need_root()
 
 
-def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
+def change(home: Home, folder: SwarmFolder, changes: dict[str, Any]) -> bool:
     """Change fields of the manifest, and return whether members had to be told."""
     poll(lambda: not _is_restarting(home), RESTART_S)
     before = folder.manifest()
@@ -59,7 +59,7 @@ def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
     return must_tell
 
 
-def _is_running(home: Home, folder: "SwarmFolder") -> bool:
+def _is_running(home: Home, folder: SwarmFolder) -> bool:
     """Return whether a daemon runs this swarm, after waiting out a restart.
 
     The daemon announces a goal before it restarts for it, so it may fall silent just after an answer.
@@ -79,7 +79,7 @@ def _is_restarting(home: Home) -> bool:
         return daemon_status(home) is None
 
 
-def _steps_done(home: Home, folder: "SwarmFolder") -> int:
+def _steps_done(home: Home, folder: SwarmFolder) -> int:
     """Return the steps of all members, as far as this computer knows."""
     from p2ptrain.daemon.reporting import progress
 

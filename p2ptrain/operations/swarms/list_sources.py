@@ -124,7 +124,7 @@ def locate(text: str) -> str:
     url = text.partition("#")[0]
     try:
         url = f"{read_invitation(url).pages[0]}/"
-    except (InviteError, IndexError):
+    except InviteError, IndexError:
         if PREFIX in url.lower():
             raise ConfigError("this address holds an invite", "to use it, run `p2ptrain join`") from None
     return f"{url.rstrip('/')}/{LIST_NAME}" if url.endswith("/") or url.count("/") == 2 else url

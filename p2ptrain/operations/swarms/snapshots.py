@@ -57,7 +57,7 @@ class PastRollback(Struct, frozen=True):
     lost_tokens: int
 
 
-def catalogue_of(folder: "SwarmFolder") -> "Catalogue":
+def catalogue_of(folder: SwarmFolder) -> Catalogue:
     from p2ptrain.home import snapshots
 
     if not folder.manifest().has_history:
@@ -72,7 +72,7 @@ def local_time(unix_s: float) -> str:
     return datetime.fromtimestamp(unix_s).astimezone().isoformat(timespec="seconds")
 
 
-def _described(kept: "KeptSnapshot", manifest: Manifest) -> Snapshot:
+def _described(kept: KeptSnapshot, manifest: Manifest) -> Snapshot:
     from p2ptrain.home.snapshots import id_of
 
     return Snapshot(
@@ -86,7 +86,7 @@ def _described(kept: "KeptSnapshot", manifest: Manifest) -> Snapshot:
     )
 
 
-def list_snapshots(folder: "SwarmFolder") -> list[Snapshot]:
+def list_snapshots(folder: SwarmFolder) -> list[Snapshot]:
     """Return the swarm's snapshots, oldest first. Raises ConfigError if its strategy keeps none."""
     from p2ptrain.home import snapshots
 
@@ -104,7 +104,7 @@ def work_text(examples: int, manifest: Manifest) -> str:
     return f"{rounded(tokens)} tokens" if manifest.example_tokens else f"{rounded(examples)} examples"
 
 
-def order_rollback(home: Home, folder: "SwarmFolder", snapshot: str, yes: bool) -> None:
+def order_rollback(home: Home, folder: SwarmFolder, snapshot: str, yes: bool) -> None:
     """Ask, sign the founder's order to restore a snapshot, and wait a while for the rollback."""
     from p2ptrain.home import snapshots
     from p2ptrain.net.trust.certificates import wall_clock
@@ -131,7 +131,7 @@ def order_rollback(home: Home, folder: "SwarmFolder", snapshot: str, yes: bool) 
 
     now = int(wall_clock().timestamp())  # an order's number is its date, by which it lapses
 
-    def ordered(state: "SwarmState") -> "SwarmState":
+    def ordered(state: SwarmState) -> SwarmState:
         number = max(state.restore[0] + 1, before.order + 1, now)
         return replace(state, restore=(number, kept.digest))
 
@@ -145,7 +145,7 @@ def order_rollback(home: Home, folder: "SwarmFolder", snapshot: str, yes: bool) 
         say("the order is on its way, and lapses in ten minutes; check with `p2ptrain swarm snapshots`")
 
 
-def find_kept(folder: "SwarmFolder", name: str) -> tuple["KeptSnapshot", str]:
+def find_kept(folder: SwarmFolder, name: str) -> tuple[KeptSnapshot, str]:
     """Return a snapshot, and how to call it. Raises ConfigError."""
     from p2ptrain.home import snapshots
 
@@ -154,7 +154,7 @@ def find_kept(folder: "SwarmFolder", name: str) -> tuple["KeptSnapshot", str]:
     return kept, f"the snapshot {one.id} of {date_text(one.kept_at)}"
 
 
-def fragments_of(home: Home, folder: "SwarmFolder", kept: "KeptSnapshot") -> Iterator["Values"]:
+def fragments_of(home: Home, folder: SwarmFolder, kept: KeptSnapshot) -> Iterator[Values]:
     """Yield a snapshot's weights, after the daemon has downloaded them. Raises P2PTrainError."""
     from p2ptrain.home import snapshots
     from p2ptrain.trainer.diloco import snapshot as diloco_snapshot
@@ -174,7 +174,7 @@ def fragments_of(home: Home, folder: "SwarmFolder", kept: "KeptSnapshot") -> Ite
         shutil.rmtree(snapshots.downloads(folder), ignore_errors=True)
 
 
-def _download(home: Home, folder: "SwarmFolder", kept: "KeptSnapshot") -> None:
+def _download(home: Home, folder: SwarmFolder, kept: KeptSnapshot) -> None:
     if daemon_status(home, folder) is None:
         raise ConfigError(
             "the snapshot is on the server", "run `p2ptrain start -d`, so that it can be fetched"

@@ -64,7 +64,7 @@ FETCHING = "fetching the swarm's newest model"
 
 
 def advance(
-    home: Home, folder: "SwarmFolder", path: str, settings: Settings, options: dict[str, Any], yes: bool
+    home: Home, folder: SwarmFolder, path: str, settings: Settings, options: dict[str, Any], yes: bool
 ) -> None:
     """Plan the next stage on the data at `path`, ask, and begin it. `options` has `tokens` and the group."""
     from p2ptrain.daemon.public.servers import ServerList
@@ -96,7 +96,7 @@ def advance(
     enter(home, folder)
 
 
-def is_repeated(folder: "SwarmFolder", path: str, options: dict[str, Any]) -> bool:
+def is_repeated(folder: SwarmFolder, path: str, options: dict[str, Any]) -> bool:
     """Return whether the same command has begun the current stage, and that has not ended."""
     from p2ptrain.home import result as home_result
     from p2ptrain.home import stages
@@ -111,7 +111,7 @@ def _wish(path: str, options: dict[str, Any]) -> str:
     return hashlib.sha256(ascii((path, sorted(options.items()))).encode()).hexdigest()
 
 
-def sign(folder: "SwarmFolder", manifest: Manifest) -> None:
+def sign(folder: SwarmFolder, manifest: Manifest) -> None:
     """Sign the next stage's manifest. With this one write the stage has begun, and `enter` follows."""
     from p2ptrain.home import consent
 
@@ -124,7 +124,7 @@ def sign(folder: "SwarmFolder", manifest: Manifest) -> None:
     )
 
 
-def enter(home: Home, folder: "SwarmFolder") -> None:
+def enter(home: Home, folder: SwarmFolder) -> None:
     """Bring this computer's files and its daemon to the signed stage. This can be repeated."""
     from p2ptrain.home import stages
     from p2ptrain.operations.data import data_stamp
@@ -139,7 +139,7 @@ def enter(home: Home, folder: "SwarmFolder") -> None:
     notify_daemon(home, folder)
 
 
-def check_can_advance(folder: "SwarmFolder") -> None:
+def check_can_advance(folder: SwarmFolder) -> None:
     folder.need_root()
     manifest = folder.manifest()
     if manifest.task != "text" or manifest.strategy not in ("gossip", "diloco"):
@@ -150,7 +150,7 @@ def check_can_advance(folder: "SwarmFolder") -> None:
     check_room(folder)
 
 
-def check_room(folder: "SwarmFolder") -> None:
+def check_room(folder: SwarmFolder) -> None:
     if folder.stage() >= STAGES_MAX:
         raise ConfigError(f"a swarm has at most {STAGES_MAX} stages", "export the model, and create another")
 
@@ -178,7 +178,7 @@ def next_settings(
     return settings | typed
 
 
-def catch_up(home: Home, folder: "SwarmFolder", yes: bool) -> None:
+def catch_up(home: Home, folder: SwarmFolder, yes: bool) -> None:
     """Wait until this computer has the swarm's newest model, which may be days ahead of its own."""
 
     def current() -> Status | None:
@@ -201,13 +201,13 @@ def catch_up(home: Home, folder: "SwarmFolder", yes: bool) -> None:
         confirm("Go on from this computer's model?", yes)
 
 
-def _warn_unless_finished(home: Home, folder: "SwarmFolder") -> None:
+def _warn_unless_finished(home: Home, folder: SwarmFolder) -> None:
     status = daemon_status(home, folder)
     if status is not None and status.node.state != "finished":
         warn("this stage has not ended, so what is trained from now on is left behind; see `swarm finish`")
 
 
-def _take_over(home: Home, folder: "SwarmFolder", new: Path) -> tuple[str, "Hardware | None"]:
+def _take_over(home: Home, folder: SwarmFolder, new: Path) -> tuple[str, Hardware | None]:
     """Put the trained model's files into the folder `new`. Return the setting `start`, and `_busy_gpu`."""
     from p2ptrain.models import start as models_start
     from p2ptrain.operations.results.choosing import swarm_model
@@ -240,8 +240,8 @@ def _take_over(home: Home, folder: "SwarmFolder", new: Path) -> tuple[str, "Hard
 
 def _planned(
     home: Home,
-    folder: "SwarmFolder",
-    here: "Hardware | None",
+    folder: SwarmFolder,
+    here: Hardware | None,
     settings: Settings,
     options: dict[str, Any],
     new: Path,
@@ -271,7 +271,7 @@ def _planned(
         swarm_files.use("")
 
 
-def _busy_gpu(home: Home, before: Manifest, result: "TrainedModel") -> "Hardware | None":
+def _busy_gpu(home: Home, before: Manifest, result: TrainedModel) -> Hardware | None:
     """Describe a GPU that the trainer fills, and that therefore cannot be timed, by the last stage's plan."""
     from p2ptrain.operations.results.models import trains_on_gpu
     from p2ptrain.planning.hardware import untimed

@@ -50,14 +50,14 @@ def who_must_meet(manifest: Manifest) -> str:
     return ""
 
 
-def check_solved(folder: "SwarmFolder") -> None:
+def check_solved(folder: SwarmFolder) -> None:
     if not folder.manifest().has_summaries:
         raise ConfigError(
             f"`{folder.title}` has no summaries", "they are for pictures or chats, with a pretrained `model`"
         )
 
 
-def standings(home: Home, folder: "SwarmFolder") -> dict[PeerId, tuple["Entry", str]]:
+def standings(home: Home, folder: SwarmFolder) -> dict[PeerId, tuple[Entry, str]]:
     """Return the entries on this computer, each with why its summary does not count, or else "".
 
     This does not rely on the daemon, which may not have run since the user's last decision.
@@ -81,7 +81,7 @@ def standings(home: Home, folder: "SwarmFolder") -> dict[PeerId, tuple["Entry", 
     return found | {peer: (Entry(peer), "dropped by the founder") for peer in dropped}
 
 
-def withdraw(home: Home, folder: "SwarmFolder", *, undo: bool) -> None:
+def withdraw(home: Home, folder: SwarmFolder, *, undo: bool) -> None:
     from p2ptrain.home import summaries
 
     check_solved(folder)
@@ -102,13 +102,13 @@ def withdraw(home: Home, folder: "SwarmFolder", *, undo: bool) -> None:
     return notify_daemon(home, folder)
 
 
-def drop(home: Home, folder: "SwarmFolder", peer: str, *, undo: bool) -> None:
+def drop(home: Home, folder: SwarmFolder, peer: str, *, undo: bool) -> None:
     check_solved(folder)
     folder.need_root()
     authors = [one for one in standings(home, folder) if short(one) == peer.lower()]
     member = authors[0] if len(authors) == 1 else folder.find_member(peer)  # its contact may have expired
 
-    def change(state: "SwarmState") -> "SwarmState":
+    def change(state: SwarmState) -> SwarmState:
         others = tuple(one for one in state.dropped if one != member)
         if len(others) >= AUTHORS_MAX and not undo:
             raise ConfigError(f"{AUTHORS_MAX} summaries are dropped: no more fit", "`p2ptrain swarm revoke`")

@@ -37,7 +37,7 @@ class VariantResult(Struct, frozen=True, kw_only=True):
     test_loss: float
     train_loss: float
     samples_per_s: float
-    runs: "list[StudyResult]"
+    runs: list[StudyResult]
 
 
 def train_variants(
@@ -48,7 +48,7 @@ def train_variants(
 
     cache: dict[Any, StudyResult] = {}
 
-    def run(variant: TaskVariant, seed: int) -> "StudyResult":
+    def run(variant: TaskVariant, seed: int) -> StudyResult:
         rate = solo.check(task, variant.settings)
         effective = variant.settings if rate is None else variant.settings | {"lr": rate}
         key = (seed, *sorted(effective.items()))
@@ -74,7 +74,7 @@ def train_variants(
     return results
 
 
-def _summary(variant: TaskVariant, runs: "list[StudyResult]") -> VariantResult:
+def _summary(variant: TaskVariant, runs: list[StudyResult]) -> VariantResult:
     return VariantResult(
         label=variant.label,
         panel=variant.panel,

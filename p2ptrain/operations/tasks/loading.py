@@ -35,7 +35,7 @@ def warn_if_missing(reference: str) -> None:
     top = reference.partition(":")[0].partition(".")[0]
     try:
         found = importlib.util.find_spec(top) is not None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         found = False
     if not found:
         warn(f"the module `{top}` of the task `{reference}` is neither installed nor in {os.getcwd()}")

@@ -54,7 +54,7 @@ _POLL_S = 0.5
 MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took, Receipt, Standing)
 
 
-def build(config: Config) -> "Strategy | Opening":
+def build(config: Config) -> Strategy | Opening:
     return Opening(Strategy(config)) if config.race else Strategy(config)
 
 

@@ -55,7 +55,7 @@ class ShardBlob(Struct, frozen=True, array_like=True):
     size_bytes: BlobBytes
 
     @classmethod
-    def of(cls, offer: Offer | None) -> "ShardBlob | None":
+    def of(cls, offer: Offer | None) -> ShardBlob | None:
         return cls(offer.blob, offer.size_bytes) if offer is not None else None
 
 

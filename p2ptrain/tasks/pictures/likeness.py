@@ -65,7 +65,7 @@ class Thumbnails:
     def _make(self, at: int) -> bytes:
         try:
             return images.thumbnail(self._pictures[at], SIDE)
-        except (OSError, ValueError):  # training names it
+        except OSError, ValueError:  # training names it
             return bytes(SIDE * SIDE)
 
     def save(self) -> None:

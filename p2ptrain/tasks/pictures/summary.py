@@ -91,7 +91,7 @@ def decode(data: bytes, classes: int, features: int) -> Summary:
     """Read a member's summary for a head of this shape. Raises WeightsError, with the end of a sentence."""
     try:
         summary = Summary(**safetensors.torch.load(data))
-    except (safetensors.SafetensorError, TypeError, KeyError, ValueError, RuntimeError):
+    except safetensors.SafetensorError, TypeError, KeyError, ValueError, RuntimeError:
         raise WeightsError("cannot be read") from None
     labels, counts, means, directions, rest = basics = summary[:5]
     rows, rank = labels.numel(), directions.numel() // features

@@ -71,7 +71,7 @@ class Distinct(NamedTuple):
     codes: npt.NDArray[np.int32]
 
     @classmethod
-    def of(cls, cells: Any) -> "Distinct":
+    def of(cls, cells: Any) -> Distinct:
         encoded = (
             cells if isinstance(cells, pa.DictionaryArray) else pc.dictionary_encode(cells).combine_chunks()
         )
@@ -91,7 +91,7 @@ class Values(NamedTuple):
     odd: list[str]
 
     @classmethod
-    def of(cls, distinct: Distinct, convert: Callable[[list[str]], list[float]]) -> "Values":
+    def of(cls, distinct: Distinct, convert: Callable[[list[str]], list[float]]) -> Values:
         found = convert(distinct.texts)
         odd = [
             at for at, value in enumerate(found) if distinct.texts[at] not in MISSING and not isfinite(value)

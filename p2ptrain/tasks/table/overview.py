@@ -45,7 +45,7 @@ def _show_example(schema: TableSchema, row: Tensor) -> None:
             return f"{column.name}={'' if value != value else column.categories[int(value)]}"
         return f"{column.name}={shown(predictions.answers(column, torch.tensor([[value]]))[0], column.std)}"
 
-    *given, trained = map(cell, (*schema.inputs, schema.target), row.tolist())
+    *given, trained = map(cell, (*schema.inputs, schema.target), row.tolist(), strict=False)
     detail("the first row, as the model sees it:")
     detail(f"  given    {listed(given, 12)}")
     detail(f"  trained  {trained}")

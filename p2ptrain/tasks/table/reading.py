@@ -66,7 +66,7 @@ class RawColumn:
         self.name, self.cells = name, cells
 
     @classmethod
-    def of(cls, name: str, *texts: str) -> "RawColumn":
+    def of(cls, name: str, *texts: str) -> RawColumn:
         return cls(name, texts, range(len(texts)))
 
     @cached_property
@@ -173,7 +173,7 @@ def _read_any(file: Path, names: tuple[str, ...], how: Dialect, labels: Collecti
     return table.finish(labels)
 
 
-def _read_parquet(table: "_Collector") -> None:
+def _read_parquet(table: _Collector) -> None:
     from pyarrow.parquet import ParquetFile
 
     try:
@@ -210,7 +210,7 @@ def as_text(cells: Any) -> Any:
     return pa.array(map(row_readers.text_of, cells.to_pylist()), pa.string())
 
 
-def _read_csv(table: "_Collector", *, is_regular: bool) -> None:
+def _read_csv(table: _Collector, *, is_regular: bool) -> None:
     file, how, account = table.file, table.how, table.account
     with open_text(file, how.encoding_of(file), account) as stream, doing(f"reading {file.name}") as activity:
         header, activity.total = (
@@ -379,7 +379,7 @@ class _Collector:
         unusual = self._unusual(block)
         rows = zip(*(cells.take(unusual).to_pylist() for cells in block), strict=True)
         is_kept = np.ones(len(lines), bool)
-        is_kept[unusual] = list(map(self._holds_data, lines[unusual].tolist(), map(list, rows)))
+        is_kept[unusual] = list(map(self._holds_data, lines[unusual].tolist(), map(list, rows), strict=True))
         for cells, chunks in zip(block, self._chunks, strict=True):
             chunks.append(cells if is_kept.all() else cells.filter(is_kept))
         self._lines.append(lines[is_kept])

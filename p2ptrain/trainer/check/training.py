@@ -314,7 +314,7 @@ class TrialPeer:
         blob: BlobId = self.do(Publish("check")).blob
         return blob
 
-    def differs(self, own: BlobId, other: "TrialPeer", theirs: BlobId) -> bool:
+    def differs(self, own: BlobId, other: TrialPeer, theirs: BlobId) -> bool:
         """Return whether the weights differ by more than this device's rounding."""
         if own == theirs:
             return False

@@ -245,7 +245,7 @@ class Selection:
         groups = self.source.groups
         return None if groups is None else groups[self._indices.cpu()]
 
-    def first(self, count: int) -> "Selection":
+    def first(self, count: int) -> Selection:
         """Return the first `count` examples, or all if it is 0."""
         return Selection(self.source, self._indices[:count]) if count else self
 
@@ -255,7 +255,7 @@ class Selection:
     def set_round(self, round_: int) -> None:
         """Switch to a round's examples. Most selections never change."""
 
-    def batch_order(self, batch_size: int, seed: int, slot: int) -> "BatchOrder":
+    def batch_order(self, batch_size: int, seed: int, slot: int) -> BatchOrder:
         """Return the order in which a member trains on these examples."""
         return BatchOrder(len(self), batch_size, seed, slot, self.index_device)
 

@@ -38,7 +38,7 @@ class Fragment(NamedTuple):
     weights: Values
     velocity: Bits
 
-    def stepped(self, mean: Values, rate: float, momentum: float) -> tuple["Fragment", Values]:
+    def stepped(self, mean: Values, rate: float, momentum: float) -> tuple[Fragment, Values]:
         """Return the fragment after an outer step, and that step."""
         velocity = rule.from_bfloat16(self.velocity)
         step = rule.outer_step(velocity, mean, rate, momentum)

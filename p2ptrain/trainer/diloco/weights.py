@@ -83,7 +83,7 @@ class SharedWeights:
             self._hold(shared, [saved[f"{PREFIX}{at}/velocity"].view("<u2") for at in range(count)])
 
     @classmethod
-    def beside(cls, blobs: Path, local: LocalWeights, saved: Mapping[str, Any]) -> "SharedWeights":
+    def beside(cls, blobs: Path, local: LocalWeights, saved: Mapping[str, Any]) -> SharedWeights:
         """Build shared weights whose pieces are files in a daemon's folder of blobs."""
         return cls(local, FolderPieces(blobs), saved)
 

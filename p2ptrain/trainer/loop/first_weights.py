@@ -127,7 +127,7 @@ def stall_detector(store: SwarmFileStore) -> Callable[[], bool]:
         nonlocal written, since
         try:
             latest = max(file.stat().st_mtime for file in store.folder.iterdir())
-        except (OSError, ValueError):  # nothing has arrived, or a file was just renamed
+        except OSError, ValueError:  # nothing has arrived, or a file was just renamed
             latest = written
         if latest != written:
             written, since = latest, time.monotonic()

@@ -56,7 +56,7 @@ def read_layout(setup: Setup) -> ModelLayout:
     """Read what `describe` wrote. Raises ConfigError if it is missing."""
     try:
         return msgspec.json.decode(Path(setup.checkpoint_folder, LAYOUT).read_bytes(), type=ModelLayout)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         name = clean(setup.task.partition(":")[2])
         raise ConfigError(
             f"`{name}` is trained by your own loop, and only that script defines the model",
@@ -166,7 +166,7 @@ class LoopResult:
         """Return the step and result of the loop's latest validation."""
         try:
             return msgspec.json.decode((self._folder / SCORE).read_bytes(), type=tuple[int, Evaluation])
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             raise ConfigError("the script has not evaluated its weights yet", "let it train longer") from None
 
     def save(self, file: Path) -> str:

@@ -76,7 +76,7 @@ def collate_rows(rows: list[Mapping[str, Any]]) -> dict[str, Any]:
         batch[name] = [row[name] for row in rows]
         try:
             column = [torch.as_tensor(value) for value in batch[name]]
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             continue
         if len({value.shape for value in column}) == 1:
             batch[name] = torch.stack(column)
@@ -110,7 +110,7 @@ def implied_loss(net: nn.Module, batch: Any) -> Any:
                 f"`held_out` has {', '.join(batch)}, but the model takes {', '.join(accepted[:3])}",
                 "tokenise it like the training data, or pass `loss=function(net, batch)`",
             )
-        inputs = [] if named else list(given.values())
+        inputs: list[Any] = [] if named else list(given.values())
     else:
         first, labels = (batch, None) if isinstance(batch, Tensor) else (*batch, None)[:2]
         inputs, named = [first], {}

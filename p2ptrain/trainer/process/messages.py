@@ -156,7 +156,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
         return self.format == 1
 
     @classmethod
-    def of(cls, manifest: Manifest, **local: Any) -> "Setup":
+    def of(cls, manifest: Manifest, **local: Any) -> Setup:
         """Return a member's setup: the manifest's fields of the same name, and the `local` ones."""
         names = [name for name in cls.__struct_fields__ if name in Manifest.__struct_fields__]
         shared = {name: getattr(manifest, name) for name in names}

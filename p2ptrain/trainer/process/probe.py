@@ -52,7 +52,7 @@ def _devices(found: ProbeResult, request: str) -> ProbeResult:
     return replace(found, stage=ProbeStage.DEVICES, gpus=infos, chosen=chosen, trouble=problem)
 
 
-def _gpu(device: "torch.device") -> GpuInfo:
+def _gpu(device: torch.device) -> GpuInfo:
     import torch
 
     from p2ptrain.trainer.device import device_error

@@ -1,7 +1,6 @@
 """The heads and optimisers with which `layerwise` trains a block by a loss of its own."""
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import torch
 from torch import Size, Tensor, nn, optim
@@ -13,8 +12,6 @@ from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.training.pooling import with_safe_pooling
 from p2ptrain.trainer.weights import vector as vector_ops
-
-T = TypeVar("T")
 
 HEADS_MAX = 16
 """Size of the LRU cache of heads, which is more layer groups than a swarm tries."""
@@ -147,7 +144,7 @@ class LayerwiseState:
         return own + [(f"{_prefix(span)}optimizer/", head.optimizer) for span, head in self._heads.items()]
 
 
-def strip_prefix(prefix: str, values: Mapping[str, T]) -> dict[str, T]:
+def strip_prefix[T](prefix: str, values: Mapping[str, T]) -> dict[str, T]:
     """Return the entries whose keys have this prefix, with the prefix removed."""
     return {name.removeprefix(prefix): values[name] for name in values if name.startswith(prefix)}
 

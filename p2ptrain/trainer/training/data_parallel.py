@@ -88,7 +88,7 @@ decode_replica_setup = msgspec.msgpack.Decoder(ReplicaSetup).decode
 decode_replica_command: Callable[[bytes], ReplicaCommand] = msgspec.msgpack.Decoder(ReplicaCommand).decode
 
 
-def _send(helper: "subprocess.Popen[bytes]", value: ReplicaSetup | ReplicaCommand) -> None:
+def _send(helper: subprocess.Popen[bytes], value: ReplicaSetup | ReplicaCommand) -> None:
     """Write a frame in the format of `process/messages.py`."""
     body = msgspec.msgpack.encode(value)
     assert helper.stdin is not None
@@ -178,7 +178,7 @@ class PrimaryReplica(Replica):
         self,
         replica: ReplicaSetup,
         device: torch.device,
-        helpers: "list[subprocess.Popen[bytes]]",
+        helpers: list[subprocess.Popen[bytes]],
         devices: list[str],
         notify: Callable[[str], None],
     ) -> None:
@@ -294,7 +294,7 @@ class HelperProcesses:
             _stop(process)
 
 
-def _start(replica: ReplicaSetup) -> "subprocess.Popen[bytes]":
+def _start(replica: ReplicaSetup) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "p2ptrain.trainer.training.data_parallel_worker"]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     with contextlib.suppress(OSError):  # an immediate exit is noticed in `connect`
@@ -302,12 +302,12 @@ def _start(replica: ReplicaSetup) -> "subprocess.Popen[bytes]":
     return process
 
 
-def _await(process: "subprocess.Popen[bytes]", device: str, ready: "SimpleQueue[tuple[str, bytes]]") -> None:
+def _await(process: subprocess.Popen[bytes], device: str, ready: SimpleQueue[tuple[str, bytes]]) -> None:
     assert process.stdout is not None
     ready.put((device, process.stdout.read(1)))
 
 
-def _stop(process: "subprocess.Popen[bytes]") -> None:
+def _stop(process: subprocess.Popen[bytes]) -> None:
     """Stop a helper by closing its pipe, and kill it if it is stuck."""
     for stream in (process.stdin, process.stdout):
         if stream is not None:

@@ -103,13 +103,13 @@ class _LeanLinear(nn.Linear):
             return linear(input, self.weight, self.bias)  # the model wants this layer exact
         if gradient is None:
             return linear(input, values, self.bias)
-        output: Tensor = _Product.apply(input.to(dtype), self.weight, values, gradient)  # type: ignore[no-untyped-call]
+        output: Tensor = _Product.apply(input.to(dtype), self.weight, values, gradient)
         return output if self.bias is None else output + self.bias.to(dtype)
 
 
 class _LeanEmbedding(nn.Embedding):
     def forward(self, input: Tensor) -> Tensor:
-        rows: Tensor = _Lookup.apply(input, self.weight, self.padding_idx)  # type: ignore[no-untyped-call]
+        rows: Tensor = _Lookup.apply(input, self.weight, self.padding_idx)
         return rows
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -12,8 +11,6 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.training.memory import check_limit, is_out_of_memory, peak_bytes, reset_peak
-
-T = TypeVar("T")
 
 EXAMPLES_MIN = 2
 """Batch norm needs two examples to compute a variance."""
@@ -97,7 +94,7 @@ class MicroBatches:
             count = min(count, len(share) // EXAMPLES_MIN) if self.normalises else count
         return split_batch(share, count)
 
-    def run_with_retry(self, work: Callable[[int], T]) -> T:
+    def run_with_retry[T](self, work: Callable[[int], T]) -> T:
         """Call `work(count)`, retrying with more micro-batches until it fits in memory."""
         while True:
             try:

@@ -167,7 +167,7 @@ def build_like(optimizer: optim.Optimizer, module: nn.Module, lr: float | None) 
     settings = {name: value for name, value in optimizer.param_groups[0].items() if name != "params"}
     try:
         return type(optimizer)([settings | {"params": parameters, "lr": lr}])  # type: ignore[call-arg]
-    except (TypeError, ValueError):  # its constructor needs other arguments
+    except TypeError, ValueError:  # its constructor needs other arguments
         return optim.SGD(parameters, lr=lr or recipes.RATES["momentum"], momentum=Recipe.momentum)
 
 

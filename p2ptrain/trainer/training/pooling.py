@@ -5,15 +5,11 @@
 - On a Mac, adaptive pooling needs a side that is a multiple of its output's (pytorch/pytorch issue 143864).
 """
 
-from typing import TypeVar
-
 import torch
 from torch import Tensor, nn
 
-M = TypeVar("M", bound=nn.Module)
 
-
-def with_safe_pooling(net: M) -> M:
+def with_safe_pooling[M: nn.Module](net: M) -> M:
     """Add hooks to a model's pooling layers, and return the model."""
     for layer in net.modules():
         if isinstance(layer, nn.AvgPool2d):

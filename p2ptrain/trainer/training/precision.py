@@ -6,15 +6,13 @@ Weights, gradients and losses always stay float32, and the order of the flat vec
 from collections.abc import Callable, MutableMapping
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from p2ptrain.trainer.training.decoder import decoder_layers
-
-T = TypeVar("T")
 
 BF16_CAPABILITY, FP16_CAPABILITY = 8, 7
 """The first NVIDIA compute capabilities with tensor cores for these types. GTX 16 GPUs have none."""
@@ -44,7 +42,7 @@ class ComputeMode:
         """The type of matrix products."""
         return torch.bfloat16 if self.bf16 else torch.float16 if self.fp16 else torch.float32
 
-    def apply(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
+    def apply[T](self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
         """Call a task's `loss` or `evaluate` with a prepared batch on the device."""
         if self.channels_last:
             try:
@@ -55,7 +53,7 @@ class ComputeMode:
             self.channels_last = False  # the model flattens with `view`, which needs the usual layout
         return self._call(function, net, batch)
 
-    def _call(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
+    def _call[T](self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
         if self.dtype == torch.float32:
             return function(net, batch)
         with torch.autocast(self.device.type, self.dtype, cache_enabled=self.caches_casts):

@@ -173,7 +173,7 @@ class Tuner:
             release_freed_memory()
             self._trainer.notify(f"{TUNED}{self}")
 
-    def _first_step(self) -> Generator[None, None, None]:
+    def _first_step(self) -> Generator[None]:
         """An operating system kills a process that is too large, so the CPU's limit is checked by hand."""
         limit = self._setup.memory if self._on_cpu else 0
         memory.reset_peak()

@@ -48,7 +48,7 @@ class MemoryBlobs:
         self._held[blob] = data
         return blob, len(data)
 
-    def share_from(self, blob: BlobId, source: "MemoryBlobs") -> bool:
+    def share_from(self, blob: BlobId, source: MemoryBlobs) -> bool:
         """Share another store's blob without copying, and return whether it had the blob."""
         if blob in source._held:
             self._held[blob] = source._held[blob]

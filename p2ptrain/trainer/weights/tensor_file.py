@@ -7,7 +7,7 @@ values without gaps.
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import safetensors
 import torch
@@ -44,7 +44,7 @@ class TensorFile(Mapping[str, Tensor]):
             pass
         with path.open("rb") as file:
             length = int.from_bytes(file.read(8), "little")
-            self._header = json.loads(file.read(length))
+            self._header: dict[str, Any] = json.loads(file.read(length))
         self.metadata: dict[str, str] = self._header.pop("__metadata__", None) or {}
         self._path, self._start = path, 8 + length
 

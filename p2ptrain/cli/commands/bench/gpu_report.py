@@ -78,7 +78,7 @@ def _examine(training: TrainingSettings) -> list[Finding]:
 
 def _train(
     training: TrainingSettings, settings: tuple[str, ...], options: dict[str, Any]
-) -> "tuple[TextBenchmark | None, Finding]":
+) -> tuple[TextBenchmark | None, Finding]:
     """Return the figures, unless training failed, and what they say about the GPU."""
     with waiting("loading torch", at_once=True) as activity:
         try:
@@ -109,7 +109,7 @@ def _system() -> str:
     return f"{platform.platform()}; {driver}; {f'Triton {triton}' if triton else 'no Triton'}"
 
 
-def _block(system: str, findings: tuple[Finding, ...], figures: "TextBenchmark | None") -> str:
+def _block(system: str, findings: tuple[Finding, ...], figures: TextBenchmark | None) -> str:
     """Return a Markdown code block, without the user's folder or public addresses."""
     from p2ptrain.daemon.doctor.diagnosis import redact
 

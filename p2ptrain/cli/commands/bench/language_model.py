@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from p2ptrain.bench.text import TextBenchmark
 
 
-def measure_text(settings: tuple[str, ...], options: dict[str, Any], activity: Activity) -> "TextBenchmark":
+def measure_text(settings: tuple[str, ...], options: dict[str, Any], activity: Activity) -> TextBenchmark:
     """Measure with these fields of `TextWorkload`. Those that are None or missing suit the device."""
     from p2ptrain.bench.text import STEPS, TextWorkload, measure
     from p2ptrain.trainer.device import choose

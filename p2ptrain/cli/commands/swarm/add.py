@@ -72,7 +72,7 @@ def add(
     return grant(home, folder, module, additions, yes)
 
 
-def _show_request(folder: "SwarmFolder", find: Callable[[Any], Any], task: Any) -> None:
+def _show_request(folder: SwarmFolder, find: Callable[[Any], Any], task: Any) -> None:
     from p2ptrain.operations.data.files import require_data
 
     require_data(folder.manifest(), folder.own_data())

@@ -173,9 +173,7 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     say(f"next: {start}, then `p2ptrain invite` to let others join")
 
 
-def _show_plan(
-    home: Home, manifest: Manifest, bases: "list[Recommendation]", options: dict[str, Any]
-) -> None:
+def _show_plan(home: Home, manifest: Manifest, bases: list[Recommendation], options: dict[str, Any]) -> None:
     """Show it even with `-q`, which `start` uses."""
     from p2ptrain.cli.common import alternatives
     from p2ptrain.operations.plans import in_brief, plan_text
@@ -205,7 +203,7 @@ def _show_plan(
         warn("\n".join(alternatives.base_lines(base, ("command", command))))
 
 
-def _called(member: "PeerId") -> str:
+def _called(member: PeerId) -> str:
     from p2ptrain.net.trust.identity import nickname
 
     return f"{nickname(member)} ({short(member)})"
@@ -220,7 +218,7 @@ def _planner(
     manifest: Manifest,
     path: str,
     options: dict[str, Any],
-    on_base: "Callable[[Recommendation], None]",
+    on_base: Callable[[Recommendation], None],
 ) -> Callable[[Manifest], Manifest] | None:
     """Return what plans the run, if the options ask for a plan."""
     from p2ptrain.operations.plans.planner import planned
@@ -315,7 +313,7 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
         say(f"changed `{folder.title}`; next: `p2ptrain start`")
 
 
-def change_settings(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
+def change_settings(home: Home, folder: SwarmFolder, changes: dict[str, Any]) -> bool:
     """Change a swarm, and return whether members had to be told. `steps` and `tokens` replace each other."""
     fixed = next((key for key in changes if key not in CHANGEABLE), None)
     if fixed is not None:
@@ -370,7 +368,7 @@ def leave(home: Home, name: str, yes: bool) -> None:
         say(f"the other members keep the model{learnt}")
 
 
-def _traces(folder: "SwarmFolder") -> tuple[bool, bool]:
+def _traces(folder: SwarmFolder) -> tuple[bool, bool]:
     """Return whether a swarm has read the user's files, and whether it has other members."""
     try:
         own = folder.own_data()
@@ -501,7 +499,7 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
     notify_daemon(home, folder)
 
 
-def _details(folder: "SwarmFolder") -> dict[str, Any]:
+def _details(folder: SwarmFolder) -> dict[str, Any]:
     manifest, membership, state = folder.manifest(), folder.membership(), folder.swarm_state()
     return {
         "id": membership.swarm.hex(),

@@ -78,7 +78,7 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
 
 
 @contextmanager
-def _newest_model(home: Home, folder: "SwarmFolder", yes: bool) -> Iterator[None]:
+def _newest_model(home: Home, folder: SwarmFolder, yes: bool) -> Iterator[None]:
     """Fetch the swarm's newest model. A daemon that was started for that stops again if no stage begins."""
     if not (folder.manifest().has_history and folder.has_others()):
         yield
@@ -90,7 +90,7 @@ def _newest_model(home: Home, folder: "SwarmFolder", yes: bool) -> Iterator[None
     try:
         catch_up(home, folder, yes)
         yield
-    except (P2PTrainError, click.Abort):
+    except P2PTrainError, click.Abort:
         if starts:
             with suppress(P2PTrainError):  # the first error is the one to tell
                 click.get_current_context().invoke(stop)

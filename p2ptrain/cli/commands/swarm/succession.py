@@ -100,7 +100,7 @@ def _changes(
     return {key: value for key, value in changes.items() if value is not None}
 
 
-def _details(folder: "SwarmFolder") -> dict[str, Any]:
+def _details(folder: SwarmFolder) -> dict[str, Any]:
     from p2ptrain.daemon.public.owners import describe_motion
     from p2ptrain.daemon.public.weight_keeper import kept_copies
     from p2ptrain.net.trust.certificates import public_key_of, wall_clock

@@ -178,7 +178,7 @@ def package_names(folder: str) -> tuple[str, str]:
     return module.replace("_", "-"), module
 
 
-def show_finding(finding: "TaskFinding") -> None:
+def show_finding(finding: TaskFinding) -> None:
     """Print a finding, with its fix below it."""
     head = f"{GLYPHS[finding.state]} {finding.state:<8} {finding.name:<11}"
     show_wrapped(finding.said, head)
@@ -191,7 +191,7 @@ def show_wrapped(text: str, prefix: str) -> None:
     click.echo("\n".join(wrap(text, prefix, width)))
 
 
-def summary(checked: "CheckReport") -> str:
+def summary(checked: CheckReport) -> str:
     """Describe the task's resource use, and what must match on all peers."""
     figures = checked.figures
     broken = [finding.name for finding in checked.findings if finding.state == "broken"]

@@ -177,7 +177,7 @@ def _lines(results: Comparison, title: str, fields: list[str]) -> list[VariantCu
     ]
 
 
-def _points(runs: "list[StudyResult]", field: str) -> list[tuple[int, float, float, float]]:
+def _points(runs: list[StudyResult], field: str) -> list[tuple[int, float, float, float]]:
     """Return (step, minimum, mean, maximum) over the seeds, for each point of the curve."""
     points = []
     for at_step in zip(*(run.curve for run in runs), strict=True):

@@ -53,7 +53,7 @@ class RunResult(Struct, frozen=True, kw_only=True):
     samples_per_s: float
     interrupted: bool
     train_loss: float | None
-    test: "Evaluation"
+    test: Evaluation
     curve: list[CurvePoint]
     file: str
 
@@ -127,7 +127,7 @@ def run(
 
 
 @contextmanager
-def _saved_on_failure(trainer: "SoloRun", save: str | None) -> Iterator[None]:
+def _saved_on_failure(trainer: SoloRun, save: str | None) -> Iterator[None]:
     """Save the weights if an example cannot be read or the evaluation is interrupted."""
     try:
         yield
@@ -140,8 +140,8 @@ def _saved_on_failure(trainer: "SoloRun", save: str | None) -> Iterator[None]:
 
 
 def _train_with_progress(
-    trainer: "SoloRun", name: str, steps: int | None, seconds: float | None, interrupted: list[int]
-) -> tuple["SoloProgress | None", list[CurvePoint]]:
+    trainer: SoloRun, name: str, steps: int | None, seconds: float | None, interrupted: list[int]
+) -> tuple[SoloProgress | None, list[CurvePoint]]:
     """Train up to the step or time limit. Return the last progress report and the validation curve."""
     last: SoloProgress | None = None
     curve: list[CurvePoint] = []
@@ -169,7 +169,7 @@ def _format_run(outcome: RunResult) -> str:
     ) + "".join(f"\n  {one}" for one in outcome.test.caveats)
 
 
-def _format_progress(state: "SoloProgress", steps: int | None) -> str:
+def _format_progress(state: SoloProgress, steps: int | None) -> str:
     of = f" of {steps:,}" if steps else ""
     loss, accuracy = state.held_out or (None, None)
     held_out = f"   held out: loss {number(loss)}, accuracy {percent(accuracy)}" if state.held_out else ""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from p2ptrain.net.lan import OpenSwarm
 
 
-def find(interfaces: tuple[Interface, ...], identity: Identity) -> "list[OpenSwarm]":
+def find(interfaces: tuple[Interface, ...], identity: Identity) -> list[OpenSwarm]:
     """Search for three seconds. Raises UnreachableError if the system does not allow that."""
     from p2ptrain.net.lan import search  # zeroconf takes 4 MB
 
@@ -28,7 +28,7 @@ def find(interfaces: tuple[Interface, ...], identity: Identity) -> "list[OpenSwa
         return [swarm for swarm in asyncio.run(search(interfaces)) if swarm.peer != identity.peer]
 
 
-def choose(found: "list[OpenSwarm]", *, ask: bool) -> "OpenSwarm":
+def choose(found: list[OpenSwarm], *, ask: bool) -> OpenSwarm:
     """List the swarms, and return the user's choice. Without `ask`, several are a ConfigError."""
     rows = [
         [str(number), swarm.name, swarm.task, nickname(swarm.peer), swarm.addresses[0].host]
@@ -43,7 +43,7 @@ def choose(found: "list[OpenSwarm]", *, ask: bool) -> "OpenSwarm":
     return found[0]
 
 
-def ask_to_join(swarm: "OpenSwarm", identity: Identity) -> Welcome:
+def ask_to_join(swarm: OpenSwarm, identity: Identity) -> Welcome:
     """Show the code, and wait for the other computer's user. Raises P2PTrainError unless that agrees."""
     say(f"asking to join `{swarm.name}` as {nickname(identity.peer)}")
     say("members will see your IP address, nickname and training results")

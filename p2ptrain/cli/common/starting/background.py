@@ -68,7 +68,7 @@ def start_detached(home: Home, args: list[str]) -> None:
     detail("check progress with `p2ptrain status`; stop with `p2ptrain stop`")
 
 
-def _first_answer(home: Home, process: "subprocess.Popen[bytes]") -> Status | None:
+def _first_answer(home: Home, process: subprocess.Popen[bytes]) -> Status | None:
     """Wait for the daemon's first status. Return None if it exits or times out."""
     from p2ptrain.daemon.processes import is_started_by
 

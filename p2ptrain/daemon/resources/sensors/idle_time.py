@@ -66,7 +66,7 @@ class Wayland:
                     self._idle_since = now - IDLE_MS / 1000 if event == 0 else None
                 elif sender == DISPLAY and event == 0:
                     raise ConnectionError("the compositor reported an error")
-        except (OSError, struct.error):
+        except OSError, struct.error:
             self._close()
             return None
         return 0.0 if self._idle_since is None else now - self._idle_since
@@ -96,7 +96,7 @@ class Wayland:
                     self._send(REGISTRY, 0, interface + struct.pack("=II", 1, object_id))
                 self._send(NOTIFIER, 1, struct.pack("=III", NOTICE, IDLE_MS, SEAT))
                 return True
-        except (OSError, struct.error):
+        except OSError, struct.error:
             pass
         self._close()
         return False
@@ -134,7 +134,7 @@ class Wayland:
                 yield sender, head & 0xFFFF, body
             try:
                 data = self._socket.recv(4096)
-            except (BlockingIOError, TimeoutError):
+            except BlockingIOError, TimeoutError:
                 return
             if not data:
                 raise ConnectionError("the compositor is gone")

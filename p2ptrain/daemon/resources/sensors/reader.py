@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path, PureWindowsPath
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 from msgspec import Struct
@@ -33,7 +33,6 @@ UNREADABLE = (AttributeError, OSError, ValueError, NotImplementedError, psutil.E
 
 NAME_LOOKUPS_MAX = 5
 
-T = TypeVar("T")
 
 SOON_S: Seconds = 1.0
 AWAY_S: Seconds = 60.0
@@ -139,7 +138,7 @@ class Programs:
             return lookups, name
         try:
             return lookups + 1, _normalise(psutil.Process(pid).name())
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return lookups + 1, ""
 
 
@@ -209,7 +208,7 @@ class SystemSensors:
         """Return the readings at the monotonic time `now`. This takes a few milliseconds."""
         system, home = self._system, self._home
 
-        def every(seconds: Seconds, name: str, read: Callable[[], T]) -> T:
+        def every[T](seconds: Seconds, name: str, read: Callable[[], T]) -> T:
             if name not in self._cache or now - self._cache[name][0] >= seconds:
                 self._cache[name] = now, read()
             value: T = self._cache[name][1]

@@ -80,7 +80,7 @@ def run(command: Sequence[str]) -> str:
     """Return a tool's output, or an empty string if it is missing or fails."""
     try:
         done = subprocess.run(command, capture_output=True, timeout=TOOL_TIMEOUT_S, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout.decode(errors="replace") if done.returncode == 0 else ""
 
@@ -194,7 +194,7 @@ class Linux(SleepInhibitor):
         text = self._run(["busctl", "--json=short", "--auto-start=no", *args])
         try:
             return msgspec.json.decode(text)["data"]
-        except (msgspec.DecodeError, TypeError, KeyError):
+        except msgspec.DecodeError, TypeError, KeyError:
             return None
 
 

@@ -75,7 +75,7 @@ class Following:
         member: Member,
         contributor: Contributor,
         auditor: Auditor,
-        listener_for: Callable[["Following"], Listener],
+        listener_for: Callable[[Following], Listener],
     ) -> None:
         self.member = member
         self._ctx = member.ctx

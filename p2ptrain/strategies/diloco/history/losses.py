@@ -23,7 +23,7 @@ class Loss(NamedTuple):
     validation: float
     training: float
 
-    def overfits(self, earlier: "Loss") -> bool:
+    def overfits(self, earlier: Loss) -> bool:
         """Return whether these weights are worse only on the validation data, which is no damage."""
         return earlier.validation < self.validation < math.inf and self.training < earlier.training
 
@@ -52,7 +52,7 @@ def measure(member: Member, best: Offer | None, then: Callable[[Losses | None], 
 
     def on_training(validation: Evaluated, reply: Evaluated | None) -> None:
         training = reply.losses if reply else (math.nan,) * len(refs)
-        then(Losses(*map(Loss, validation.losses, training)))
+        then(Losses(*map(Loss, validation.losses, training, strict=True)))
 
     evaluate(Evaluate("", refs), on_validation)
 

@@ -31,7 +31,7 @@ class Label(Struct, frozen=True, array_like=True):
     accounted: Seconds = LONG_AGO
 
     @classmethod
-    def decode(cls, data: bytes) -> "Label":
+    def decode(cls, data: bytes) -> Label:
         return msgspec.msgpack.decode(data, type=cls)
 
     def encode(self) -> bytes:
@@ -43,7 +43,7 @@ class Label(Struct, frozen=True, array_like=True):
             return self.terms
         return (*self.terms, Term(term, self.position.round + 1, self.position.work))[-TERMS_MAX:]
 
-    def fork(self, other: "Label") -> Fork | None:
+    def fork(self, other: Label) -> Fork | None:
         """Return where two histories part; None if they share no term."""
         theirs = other._ends()
         for term, end in reversed(self._ends().items()):
@@ -51,7 +51,7 @@ class Label(Struct, frozen=True, array_like=True):
                 return min(end, theirs[term])
         return None
 
-    def descends_from(self, other: "Label") -> bool:
+    def descends_from(self, other: Label) -> bool:
         """Return whether the other weights are these, or an ancestor."""
         fork = self.fork(other)
         return fork is not None and fork.round == other.position.round

@@ -67,7 +67,7 @@ class KeptSnapshot(Struct, frozen=True, array_like=True, gc=False):
         losses = [one.loss for one in self.reports if one.is_trusted or not self.is_vouched_for]
         return median_high(losses) if losses else math.inf
 
-    def with_report(self, report: Report) -> "KeptSnapshot":
+    def with_report(self, report: Report) -> KeptSnapshot:
         reports = [*(one for one in self.reports if one.peer != report.peer), report]
         reports.sort(key=lambda one: one.is_trusted)
         return replace(self, reports=tuple(reports[-REPORTS_MAX:]))
@@ -80,7 +80,7 @@ class Mark(Struct, frozen=True, array_like=True, gc=False):
     round: Natural = 0
 
     @classmethod
-    def at(cls, label: Label, round_: int) -> "Mark":
+    def at(cls, label: Label, round_: int) -> Mark:
         return cls(label.term_at(round_), round_)
 
     def is_in(self, label: Label) -> bool:
@@ -134,13 +134,13 @@ class Catalogue(Message, frozen=True):
         """Read a stored catalogue. A damaged one reads as empty, and the archiver fills it again."""
         try:
             return msgspec.msgpack.decode(data, type=cls)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return cls()
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
-    def for_members(self) -> "Catalogue":
+    def for_members(self) -> Catalogue:
         """Return a copy to send, without the snapshots' ancestry, which could outgrow a frame."""
         return replace(
             self, kept=tuple(replace(one, offer=replace(one.offer, terms=())) for one in self.kept)
@@ -202,7 +202,7 @@ class Catalogue(Message, frozen=True):
         """Whether a rollback has gone to a member's weights in place of a snapshot, or may have."""
         return self.count > len(self.rollbacks) or any(one.late == Mark() for one in self.rollbacks)
 
-    def with_kept(self, kept: KeptSnapshot, room_bytes: int, since: int = 0) -> "Catalogue":
+    def with_kept(self, kept: KeptSnapshot, room_bytes: int, since: int = 0) -> Catalogue:
         """Add or update a snapshot, and drop others until the rest fit. `since` is as for `best`."""
         others = [one for one in self.kept if one.digest != kept.digest]
         catalogue = replace(self, kept=tuple(sorted([*others, kept], key=lambda one: one.kept_at)))
@@ -212,7 +212,7 @@ class Catalogue(Message, frozen=True):
             catalogue = replace(catalogue, kept=tuple(one for one in catalogue.kept if one is not spare))
         return catalogue
 
-    def with_rollback(self, rollback: Rollback) -> "Catalogue":
+    def with_rollback(self, rollback: Rollback) -> Catalogue:
         rollbacks = (*self.rollbacks, rollback)[-ROLLBACKS_MAX:]
         return replace(self, rollbacks=rollbacks, count=self.count + 1, lost=self.lost + rollback.lost)
 

@@ -178,7 +178,7 @@ class Member:
         serves: bool = False,
         has_buffers: bool = False,
         catalogue: Catalogue | None = None,
-    ) -> "Member":
+    ) -> Member:
         fragments = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN))
         out = Outbox(ctx.me)
         history = History(REPLAY_CYCLES * fragments)

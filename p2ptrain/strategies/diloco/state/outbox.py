@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -14,8 +14,6 @@ from p2ptrain.protocol.pieces import pieces_read_by
 from p2ptrain.protocol.shared_effects import Discard, SharedRequest, WriteSnapshot
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-
-T = TypeVar("T", bound=Input)
 
 TAG = "round:"
 
@@ -46,7 +44,7 @@ class Outbox:
         else:
             self._effects.append(Send(to, message))
 
-    def ask(
+    def ask[T: Input](
         self, effect: SharedRequest | Evaluate | SpotCheck, kind: type[T], then: Callable[[T | None], None]
     ) -> None:
         """Give a request a tag of its own. `then` gets the trainer's reply, or None if it failed."""
