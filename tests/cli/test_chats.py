@@ -46,7 +46,7 @@ def create(home, *words):
 def test_the_plan_chooses_what_fits(home, tuning, options, chosen):
     printed = create(home, *tuning, *options)
     manifest = home.folder.manifest()
-    assert tuple(name for name in SETTINGS if name in manifest.task_config) == chosen
+    assert tuple(name for name in SETTINGS if manifest.task_config.get(name)) == chosen
     assert ("at most 200 steps for 24 chats" in printed) == manifest.combines_adapters
     if chosen == SETTINGS[:2]:
         assert manifest.steps == 200
@@ -54,7 +54,7 @@ def test_the_plan_chooses_what_fits(home, tuning, options, chosen):
 
 def test_a_base_that_cannot_chat_has_no_chats_to_rehearse(home, tuning, tmp_path):
     create(home, *tuning[:-1], f"--set=model={save_model(tmp_path / 'plain', template=CHATML)}")
-    assert "rehearse" not in home.folder.manifest().task_config
+    assert not home.folder.manifest().task_config["rehearse"]
 
 
 def test_plain_text_is_tuned_as_before(home, tuning, tmp_path):

@@ -18,6 +18,7 @@ from p2ptrain.daemon.reporting import daily_pace
 from p2ptrain.data import vocabulary
 from p2ptrain.home.config import Config, LimitSettings, load_config
 from p2ptrain.home.home import Home
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.admission.server_pairing import Capacity
 from p2ptrain.net.speed_test import PIECES_BYTES
 from p2ptrain.operations.plans import plan_text as shown
@@ -222,7 +223,7 @@ def test_a_lone_founder_lengthens_its_finished_run_from_the_last_rate(home):
     (home.folder.path / "progress.json").write_text(f'{{"counts": "all", "steps": {LARGE.swarm_steps}}}')
     assert home.call("swarm", "set", "tokens=5B").code == 0
     assert [decayed for _, decayed in home.folder.manifest().corners] == pytest.approx([1, 0.55], abs=0.01)
-    assert b"corners" not in home.folder.record().manifest
+    assert read_manifest(home.folder.record().manifest).corners == ()
     assert "p2ptrain start" in home.call("swarm", "finish").err
 
 

@@ -184,9 +184,8 @@ def test_a_friend_who_was_away_or_gives_other_files_is_asked(shop, homes, tmp_pa
         ({"field": "text"}, {"field": "notes"}, ["field"]),
         ({"field": "text"}, {}, ["field"]),
         ({}, {"train_on": "all", "splits": False}, ["splits", "train_on"]),
-        ({"reader": 2}, {}, ["reader"]),
         ({}, {"data": "same"}, ["data"]),
-        ({"train_on": "all", "splits": False, "reader": 3}, {"reader": 4, "context": 64}, []),
+        ({"train_on": "all", "splits": False}, {"context": 64}, []),
         ({"field": "text"}, {"field": "notes", "data": "shared"}, []),
     ],
 )

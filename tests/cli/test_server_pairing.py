@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.cli.commands import publish as publish_command
 from p2ptrain.daemon.public.servers import CODE_LIFE, ServerList
 from p2ptrain.daemon.public.unpaired import unpaired_options
 from p2ptrain.home.home import Home as HomeFolder
@@ -26,7 +27,7 @@ CODE = PairingCode(bytes(16)).encode()
 @pytest.fixture
 def founder(homes: MakeHome, monkeypatch: pytest.MonkeyPatch) -> Home:
     """A founder whose daemon the test starts itself, without a trainer."""
-    monkeypatch.setattr(publishing, "start_detached", lambda *_: None)
+    monkeypatch.setattr(publish_command, "start_detached", lambda *_: None)
     home = homes("founder")
     home.found(task="digits")
     return home
@@ -97,7 +98,7 @@ def test_a_wrong_code_and_an_untrusted_module_are_explained_and_put_right(
     def problem() -> str:
         return ServerList(home.folder).all()[0].problem
 
-    monkeypatch.setattr(publishing, "PAIRING_S", 0.0)
+    monkeypatch.setattr(publish_command, "PAIRING_S", 0.0)
     monkeypatch.setattr("p2ptrain.cli.common.starting.pair_server.FOUNDER_S", 0.0)
     home.found()
     home.start_paused()
@@ -141,10 +142,10 @@ def test_only_the_newest_unused_code_counts_and_unpublishing_withdraws_it(founde
 
 def test_the_daemon_is_started_only_after_consent(founder: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     started = []
-    monkeypatch.setattr(publishing, "start_detached", lambda _, words: started.append(words))
+    monkeypatch.setattr(publish_command, "start_detached", lambda _, words: started.append(words))
     declined = founder.call("publish", "--server", "swarm.example", stdin="n\n")
     assert (declined.code, "training starts here" in declined.err) == (130, True)
-    publishing.publish_swarm(
+    publish_command.publish_swarm(
         HomeFolder(founder.home), founder.folder, server="swarm.example", yes=True, may_start=False
     )
     assert started == []

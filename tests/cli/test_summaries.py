@@ -60,7 +60,7 @@ def test_a_friend_brings_a_class_and_takes_it_back(homes, founding, tmp_path):
     ("options", "head"),
     [
         ((), "solved"),
-        (("--set=head=trained",), None),
+        (("--set=head=trained",), "trained"),
         (("--strategy=federated",), None),
     ],
 )

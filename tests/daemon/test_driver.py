@@ -21,7 +21,7 @@ from p2ptrain.protocol.errors import (
 )
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import News
-from p2ptrain.protocol.signed_envelope import VERSION, MessageCodec, Opener
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimVerifier
 from tests.helpers import Author, Table
@@ -316,19 +316,6 @@ async def test_an_offender_is_refused_until_its_penalty_expires_or_is_lifted(
     harness.driver.feed(offence)
     harness.driver.feed(inputs.Banned(SOURCE, lifted=True))
     assert harness.driver.node.admits(SOURCE, clock)
-
-
-async def test_another_protocol_version_is_reported_and_not_blamed(tmp_path: Path) -> None:
-    harness = Harness(tmp_path, approve)
-    frame = bytearray(Author(2).reports(0.5).raw)
-    for version, words in ((VERSION + 1, "newer"), (VERSION - 1, "older")):
-        frame[2] = version
-        harness.driver.received(SOURCE, bytes(frame))
-        harness.driver.received(SOURCE, bytes(frame))
-        assert words in harness.driver.version_warning
-        harness.driver.peer_down(SOURCE, "left")
-    assert harness.notes == ["other_version"] * 2
-    assert harness.node.kinds() == ["PeerDown"] * 2
 
 
 def test_a_signature_flood_is_an_offence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ def attached(tmp_path: Path, settings: NetworkSettings) -> SwarmNetwork:
     contact = Contact(folder.membership().chain, ("127.0.0.1:4001",))
     book = PeerBook(tmp_path / "peers.json")
     network = SwarmNetwork(settings, LimitSettings(), folder, identity, contact, MessageCodec(), book)
-    network.attach(SimpleNamespace(introduce=lambda _: None))  # type: ignore[arg-type]
+    network.attach(SimpleNamespace(introduce=lambda _: None, node=Mock()))  # type: ignore[arg-type]
     return network
 
 

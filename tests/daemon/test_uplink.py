@@ -30,7 +30,10 @@ class Line:
         self.meter = UplinkMeter(self, lambda: list(self.rates), self.reports.append)  # type: ignore[arg-type]
         self.near, self.throttle = set[PeerId](), Throttle()
         monkeypatch.setattr(speed_test, "_take_time", self._take_time)
-        monkeypatch.setattr(speed_test, "connect", lambda *_: asyncio.sleep(0, 1))
+        monkeypatch.setattr(speed_test, "connect", lambda *_: asyncio.sleep(0))
+        monkeypatch.setattr(
+            speed_test, "_time_upload", lambda *to: self._take_time(to[0], "PUT", *to[1:], None)
+        )
 
     @property
     def moved(self) -> tuple[int, int]:

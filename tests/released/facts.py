@@ -48,9 +48,13 @@ def digest(*tensors):
 
 def weights(home, *words):
     """Return the digest of each tensor that `export` writes."""
+    return {name: digest(tensor) for name, tensor in exported(home, *words).items()}
+
+
+def exported(home, *words):
     file = Path(home).with_suffix(".safetensors")
     command(home, "export", "-o", file, *words)
-    found = {name: digest(tensor) for name, tensor in load_file(file).items()}
+    found = {name: tensor.clone() for name, tensor in load_file(file).items()}
     for written in (file, file.with_suffix(".json")):
         written.unlink(missing_ok=True)
     return found

@@ -7,6 +7,7 @@ from collections import Counter
 
 import msgspec
 import pytest
+import torch
 from safetensors import safe_open
 
 from p2ptrain.home import damage
@@ -170,13 +171,20 @@ def shared_rounds(member):
 
 @pytest.mark.parametrize("members", FINISHED, indirect=True)
 def test_a_finished_swarm_keeps_its_result_when_it_is_started(members):
+    before = [facts.exported(member.home) for member in members]
     for member in members:
         member.daemon.start()
     for member in members:
         member.daemon.until(lambda status: status.node.state == "finished", "it is not finished")
     end_in_order([one.daemon for one in members])
-    for member in members:
-        assert facts.weights(member.home) == member.told["result"]
+    for member, then in zip(members, before, strict=True):
+        assert {name: facts.digest(one) for name, one in then.items()} == member.told["result"]
+        # Unpacked pictures have new times, so their head is solved again, and each torch rounds differently.
+        now, is_solved_again = facts.exported(member.home), "summarised" in member.daemon.log
+        assert now.keys() == then.keys()
+        for name, tensor in then.items():
+            off = 1e-4 * float(tensor.abs().max()) if is_solved_again and name.startswith("fc.") else 0
+            torch.testing.assert_close(now[name], tensor, rtol=0, atol=off)
         member.assert_is_member()
 
 

@@ -87,7 +87,7 @@ def test_members_still_learn_what_the_others_have_read_after_a_restore(monkeypat
     monkeypatch.setattr("p2ptrain.strategies.diloco.history.reading.UNSENT_STEPS", 100)  # for so short a run
     visits = [online(FOUNDER, hours=(0, 1)), online(1, hours=(0.05, 1))]
     run = ReadingRun(visits, passes=4, step_s=(0.5,)).until(0.4)
-    order_restore(run, 1, catalogue(run.server).kept[0])
+    order_restore(run, catalogue(run.server).kept[0])
     read = ranges.size(engine_of(run.until(0.42).server)._reading.read)
     run.until(0.45)
     assert standing(run.server) < read / 4

@@ -69,10 +69,10 @@ def test_other_swarms_send_whole_weights_at_the_usual_rate(other):
     assert not swarm.was_late
 
 
-def test_a_swarm_that_a_release_could_join_sends_whole_weights():
+def test_a_swarm_without_a_plan_sends_fragments_too():
     swarm = Swarm(plan=None, steps=1000, task=OWN).finish()
     assert swarm.was_late
-    assert [set(one) for one in swarm.snapshots.values()] == [{False}] * 4
+    assert [set(one) for one in swarm.snapshots.values()] == [{False, True}] * 4
 
 
 def test_fragments_keep_to_the_plans_traffic():
@@ -108,14 +108,14 @@ def test_whole_weights_follow_one_refused_fragment_in_youth_and_three_later(monk
         assert "rrrr" not in verdicts
 
 
-def accepted_rises(task, is_young, is_fragment, usual_s=20):
+def accepted_rises(task, is_young, is_fragment):
     def accepts(rise):
         verdict = Verdict(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200, 0.5), 1, 1))
         manifest = Manifest(name="own", task="text", task_config=task)
         ctx = Fake(manifest=manifest, partners=lambda: [2, 3], pacing=Fake(gauges=Fake(step_s=0.1)))
         meeting = Meeting(peer(2), 1, 5, True, 0.0, is_fragment=is_fragment)
         event = Fake(losses=(4, 4 * rise), differences=())
-        return verdict.accepts(ctx, meeting, event, is_young=is_young, usual_s=usual_s)
+        return verdict.accepts(ctx, meeting, event, is_young=is_young)
 
     return [accepts(rise) for rise in (1.004, 1.04, 1.06)]
 
@@ -123,11 +123,6 @@ def accepted_rises(task, is_young, is_fragment, usual_s=20):
 @pytest.mark.parametrize(("is_young", "is_fragment"), list(product((False, True), repeat=2)))
 def test_only_a_young_members_fragments_may_cost_five_percent(is_young, is_fragment):
     assert accepted_rises(OWN, is_young, is_fragment) == [True, is_young and is_fragment, False]
-
-
-@pytest.mark.parametrize(("is_young", "usual_s"), list(product((False, True), (1, 20))))
-def test_late_whole_weights_may_too_if_the_swarm_has_no_fragments(is_young, usual_s):
-    assert accepted_rises(OWN, is_young, False, usual_s) == [True, is_young and usual_s == 20, False]
 
 
 @pytest.mark.parametrize(("me", "turn"), list(product((1, 3), (4, 5, 6))))

@@ -127,7 +127,8 @@ async def story(swarm):
         await scene("failing", 150)
     await asyncio.sleep(240)
     kept = snapshots.read(server.folder).kept[1]
-    await swarm.command(founder, lambda it: it.decide(lambda state: replace(state, restore=(1, kept.digest))))
+    order = int(wall_clock().timestamp()), kept.digest
+    await swarm.command(founder, lambda it: it.decide(lambda state: replace(state, restore=order)))
     await scene("restore", 240)
     shorter = replace(founder.folder.manifest(), tokens=150 * STEP_TOKENS)
     await swarm.command(

@@ -30,8 +30,15 @@ def ask_before_others_come(folder: SwarmFolder, yes: bool) -> None:
 
 def screen_of(folder: SwarmFolder, path: str = "") -> list[str]:
     """Return what leaves of the swarm's files, or of those at `path` that are about to replace them."""
-    path = path or folder.own_data().path
-    return screen.short(folder.manifest(), path, folder.files, is_founder=folder.root() is not None)
+    from p2ptrain.data.sources.ledger import only_consult
+
+    # The user may yet decline other files, so they stay out of the ledger.
+    only_consult(folder.files, folder.checkpoint if path else None)
+    try:
+        shown = path or folder.own_data().path
+        return screen.short(folder.manifest(), shown, folder.files, is_founder=folder.root() is not None)
+    finally:
+        only_consult(folder.files, None)
 
 
 def ask_about(lines: list[str], yes: bool) -> None:

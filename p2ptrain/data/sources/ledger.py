@@ -131,7 +131,7 @@ class Entries(Struct):
 
 
 def only_consult(files: Path, checkpoint: Path | None) -> None:
-    """Keep this process from changing a swarm's ledgers, as it only scores a checkpoint. None ends that."""
+    """Keep this process from changing a swarm's ledgers, as it only looks at files. None ends that."""
     _consulted.pop(files, None)
     if checkpoint is not None:
         _consulted[files] = checkpoint

@@ -119,8 +119,10 @@ def _needs(tree: ast.Module) -> str:
 
     constants = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)}
     named = [name for name in SETS if name in constants]
-    if not named or "p2ptrain.tasks" in constants:
-        return SHIPPED if "p2ptrain.tasks" in constants else SYNTHETIC
+    if "bundled" in constants:  # the folder in `p2ptrain/data`
+        return SHIPPED
+    if not named:
+        return SYNTHETIC
     dataset, name = SETS[named[0]], named[0]
     try:
         for folder in folders(name):
