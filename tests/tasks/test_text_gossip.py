@@ -35,7 +35,7 @@ def train(tmp_path, monkeypatch):
         (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")
         monkeypatch.setenv(folders.OWN_VARIABLE, str(file))
 
-    def run(texts, steps, late_s=0, step_s=0.3, upload=0, like=0, objective="own"):
+    def run(texts, steps, late_s=0, step_s=0.3, upload=0, like=0, objective="own", seed=1):
         use(texts, 0)
         settings, compared = text.task.completed(SETTINGS), []
         manifest = Manifest(
@@ -45,7 +45,7 @@ def train(tmp_path, monkeypatch):
             strategy="gossip",
             codec=AUTO,
             steps=steps,
-            seed=1,
+            seed=seed,
             objective=objective,
         )
 
@@ -58,7 +58,9 @@ def train(tmp_path, monkeypatch):
             compared.extend((host.learner.step, one.examples_max) for one in found if host is founder)
 
         line = {"faults": Faults(upload=upload), "like": like}
-        world = build(Scenario(manifest=manifest, peers=len(texts), seed=1, step_s=step_s, **line), learner)
+        world = build(
+            Scenario(manifest=manifest, peers=len(texts), seed=seed, step_s=step_s, **line), learner
+        )
         founder, *others = world.hosts.values()
         world.observers.append(observe)
         if late_s:
@@ -85,9 +87,11 @@ def test_joining_pays_with_similar_texts(train):
 
 @pytest.mark.parametrize("line", [{}, {"late_s": 12}])
 def test_learning_from_all_costs_similar_texts_nothing(train, line):
-    loss, founder, *_ = train([FIRST, SECOND], 120, objective="all", **line)
-    assert loss < 1.01 * train([FIRST, SECOND], 120, **line)[0]
-    assert "refused" not in founder.note_counts
+    """One seed's ratio is off by up to half a percent."""
+    for_all = [train([FIRST, SECOND], 120, objective="all", seed=seed, **line) for seed in (1, 2)]
+    for_own = [train([FIRST, SECOND], 120, seed=seed, **line) for seed in (1, 2)]
+    assert sum(one[0] for one in for_all) < 1.01 * sum(one[0] for one in for_own)
+    assert not any("refused" in one[1].note_counts for one in for_all)
 
 
 def test_a_newcomer_is_not_avoided_for_its_untrained_weights(train):
