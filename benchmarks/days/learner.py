@@ -11,6 +11,7 @@ from benchmarks.days.books import Books, Marks, Pieces, count
 from benchmarks.days.schedules import Visit
 from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.shared_effects import WHOLE
+from p2ptrain.protocol.spot_check import Claim, SpotCheck
 from p2ptrain.protocol.types import OWN, hash_blob
 from p2ptrain.sim.liars import SimSharedWeights
 from p2ptrain.trainer.diloco import rule
@@ -31,6 +32,9 @@ RANDOM_LOSS = 10.4
 
 RUINED_AT = 4.0
 """Weights that are this far off in the harmful direction have twice the loss. It grows with the square."""
+
+CHECK_SCORE = 2.8
+"""The mean score of honest work in a spot check. Any other scores 0, and both have a deviation of 1."""
 
 MEASURED_STEPS = 8
 """The training loss is worked out only this often, which saves most of the time."""
@@ -57,6 +61,7 @@ class Model:
     is_fragile: bool = False
     issued: int = 0
     blobs: dict[str, Weights] = field(default_factory=dict)
+    learners: dict[int, Learner] = field(default_factory=dict)
 
     def loss(self, batches: float) -> float:
         """The power law of Hoffmann 2022 (arXiv 2203.15556), shifted so that random weights have 10.4."""
@@ -87,6 +92,8 @@ class Learner:
         self.pieces = Pieces()
         self.books = Books(model.fragments, self.pieces)
         self._model = model
+        self._chance = np.random.default_rng([model.seed, number, 1])
+        model.learners[number] = self
         self._rng = np.random.default_rng([model.seed, number])
         self._drift = np.random.default_rng(model.seed).normal(0, 3e-4, self.values).astype(np.float32)
         self._harmful = np.resize(np.float32([1, -1]), self.values) / math.sqrt(self.values)
@@ -124,7 +131,9 @@ class Learner:
         self._shared = SimSharedWeights(self, self, arrays)
         self._slots: dict[str, Weights] = {}
         size = self._model.parameters
-        return inputs.TrainerReady(self.step, self.samples, size, 4 * size, memory, self.values, batch=BATCH)
+        return inputs.TrainerReady(
+            self.step, self.samples, size, 4 * size, memory, self.values, batch=BATCH, can_check=True
+        )
 
     def accept(self, blob: str, source: Learner) -> str:
         return ""
@@ -139,6 +148,8 @@ class Learner:
                 losses = tuple(self._computed(self._loss(self._find(ref))) for ref in effect.refs)
                 zeros = (0.0,) * len(losses)
                 return inputs.Evaluated(effect.tag, losses, zeros, zeros, zeros, 2 * BATCH)
+            case SpotCheck():
+                return inputs.SpotChecked(effect.tag, tuple(map(self._score, effect.claims)))
             case effects.Combine(terms=[(_, ref)]):
                 self._slots[effect.out] = self._find(ref)
             case effects.Adopt():
@@ -173,6 +184,13 @@ class Learner:
             self._training_loss = self._loss(Weights(self.own, self.books.local))
         noise = float(self._rng.normal(0, TRAINING_NOISE / math.sqrt(steps or 1)))
         return inputs.Trained(self.step, self.samples, self._computed(self._training_loss + noise), 0.0)
+
+    def _score(self, claim: Claim) -> float:
+        """Draw a claimed example, and look up whether its member has trained on it and sent that."""
+        author = self._model.learners[claim.slot]
+        drawn = claim.first + self._chance.integers(claim.count)
+        is_sent = any(claim.pieces) and (author.poison is None or author.lies_as == "aggregator")
+        return float(self._chance.normal(CHECK_SCORE * (is_sent and drawn < author.samples)))
 
     def _computed(self, loss: float) -> float:
         return math.nan if self.gives_nan else loss

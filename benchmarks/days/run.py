@@ -16,7 +16,7 @@ from benchmarks.days.mishaps import SERVER, Mishap
 from benchmarks.days.schedules import ENDINGS, HOUR
 from p2ptrain.node.strategies import node_setup
 from p2ptrain.planning.costs import Costs
-from p2ptrain.planning.group import Group, GroupCosts, with_cycles
+from p2ptrain.planning.group import Group, GroupCosts, with_cycles, with_dates
 from p2ptrain.planning.rounds import sending_s
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.manifest import Manifest, Plan
@@ -41,6 +41,7 @@ class Settings:
         is that of `--people`, `--hours` and `--days`: it sets the tokens, and people come until the end.
     budget: each member's `limits.budget` in GB, like `step_s`; 0 for what the plan sets, if any.
     done: the tokens in the founder's first weights.
+    text: under `group`, the tokens that the text bears, as a multiple of the planned ones.
     mishaps: separated by spaces; see `Mishap.parse`.
     """
 
@@ -60,6 +61,7 @@ class Settings:
     plan: str = "line"
     budget: tuple[float, ...] = (0.0,)
     done: float = 0.0
+    text: float = 100.0
     mishaps: str = ""
 
 
@@ -167,7 +169,8 @@ class Run:
     def shown(self) -> int:
         """The tokens on the server's page, or else the most that a member's `status` showed."""
         if self.server:
-            return STEP_TOKENS * self.server.node.view(self.world.now, with_peers=False).swarm_step
+            steps = self.server.node.view(self.world.now, with_peers=False).swarm_step
+            return STEP_TOKENS * (steps + self.server.node.context.board.surplus_steps)
         return STEP_TOKENS * max(host.shown for host in self.members)
 
     def share(self, member: int | None = None) -> float:
@@ -253,6 +256,8 @@ def _manifest(settings: Settings) -> Manifest:
         tokens=int(tokens),
         plan=plan,
     )
+    if settings.plan == "group":
+        manifest = with_dates(manifest, 0.0, settings.text * tokens)
     return manifest if settings.plan == "line" else with_cycles(manifest)
 
 

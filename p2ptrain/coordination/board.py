@@ -46,7 +46,8 @@ class Board:
     is_leaving: the user has asked for a stop or a pause.
     heard: the steps that each neighbour says are in its weights.
 
-    steps: the work in the weights here, in steps with the task's batch; None if there are none.
+    steps: the progress of the weights here, in steps with the task's batch; None if there are none.
+    surplus_steps: their further work, which a crowd has done beyond the planned pace.
     lost_steps: work that was in the weights here and no longer is.
     changes: counts the times that the weights were replaced, when `steps` jumps.
     is_current: no weights with more work are being sought or fetched.
@@ -77,6 +78,7 @@ class Board:
 
     # From the strategy: what is in the weights.
     steps: int | None = None
+    surplus_steps: int = 0
     lost_steps: int = 0
     changes: int = 0
     is_current: bool = False

@@ -69,6 +69,8 @@ def done(progress: Progress) -> str:
     """Describe what was done, as in `37 % of 2.5 billion tokens`; empty without a goal or a step."""
     if progress.goal:
         text = f"{share_done(progress)} of {amount(progress)}"
+        if progress.surplus_tokens:
+            text += f", and {rounded(progress.surplus_tokens)} more from extra help"
     elif progress.steps:
         text = amount(progress) if progress.is_finished else f"{amount(progress)} so far"
     else:

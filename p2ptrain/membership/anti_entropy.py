@@ -161,12 +161,12 @@ def split(data: bytes, size: int) -> list[bytes]:
 def pages(records: Iterable[ContactRecord], now: Seconds) -> Iterator[Contacts]:
     """Pack records into messages, limiting both their number and their total size."""
     page: list[ContactRecord] = []
-    free = limits.FRAME_BYTES_MAX // 2
+    free = limits.FRAME_BYTES_MAX // 4
     for record in records:
         size = len(record.contact.raw)
         if page and (size > free or len(page) == limits.CONTACTS_PER_MESSAGE_MAX):
             yield _contacts(page, now)
-            page, free = [], limits.FRAME_BYTES_MAX // 2
+            page, free = [], limits.FRAME_BYTES_MAX // 4
         page.append(record)
         free -= size
     if page:

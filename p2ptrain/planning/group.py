@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from p2ptrain.planning import rounds
 from p2ptrain.planning.costs import START_S, TOGETHER_OVERHEAD, Costs
-from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.manifest import Dates, Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco.history.limits import CYCLE_MAX_S
 from p2ptrain.strategies.diloco.history.pace import RECORD_BYTES
@@ -69,6 +69,17 @@ class Group(Struct, frozen=True):
     def steps(self, step_s: Seconds) -> float:
         """Return the steps that all take together."""
         return self.people * self.days * self.hours * 3600 / (step_s * TOGETHER_OVERHEAD)
+
+
+def with_dates(manifest: Manifest, now: float, tokens_max: float) -> Manifest:
+    """Have a group's run keep the dates that its plan gives, if it begins at this Unix time."""
+    plan = manifest.plan
+    assert plan is not None
+    days = manifest.swarm_steps / Group(plan.people, plan.hours, 1).steps(plan.step_s)
+    nights = max(1, ceil(round(days, 2))) - 1
+    ends = now + 86_400 * nights + 3600 * plan.hours * (days - nights)
+    most = int(min(max(tokens_max, manifest.tokens), 2**53))
+    return replace(manifest, plan=replace(plan, dates=Dates(int(now), int(ends), manifest.tokens, most)))
 
 
 def with_cycles(manifest: Manifest, cycles: int = 0) -> Manifest:

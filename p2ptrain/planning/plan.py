@@ -16,12 +16,13 @@ from p2ptrain.data.shards.text import Survey
 from p2ptrain.display.formatting import human_bytes
 from p2ptrain.models import pretrained
 from p2ptrain.models.gguf import outlook
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.planning import bases, chats, continuing, footprint, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning import timing as planning_timing
 from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
 from p2ptrain.planning.footprint import SMALLEST, Footprint
-from p2ptrain.planning.group import Group, with_cycles
+from p2ptrain.planning.group import Group, with_cycles, with_dates
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.planning.text import Amount
 from p2ptrain.protocol.errors import ConfigError
@@ -154,6 +155,9 @@ def _with_length(
     examples = len(text.data(cfg, "train")) if is_chosen else 0
     plan = replace(plan, steps=manifest.steps if examples else 0, examples=examples)
     manifest = with_cycles(replace(manifest, tokens=tokens, plan=plan), wishes.cycles)
+    if group is not None and wishes.tokens is None and cfg.data != "own":
+        most = text_plan.passes_max(cfg) * text_bytes / token_bytes
+        manifest = with_dates(manifest, wall_clock().timestamp(), most)
     manifest.check()
     return manifest
 

@@ -90,12 +90,14 @@ def size_for_group(
     return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
 
 
+def passes_max(cfg: Config) -> int:
+    return TUNING_EPOCHS if cfg.model else EPOCHS_MAX
+
+
 def tokens_for_group(cfg: Config, text_tokens: float, step_s: Seconds, group: Group) -> int:
     """Return the length that fills a group's days, if the text allows. It is rounded down to two digits."""
     step_tokens = cfg.batch_size * (cfg.example_tokens or cfg.context)
-    wanted = min(
-        group.steps(step_s) * step_tokens, (TUNING_EPOCHS if cfg.model else EPOCHS_MAX) * text_tokens
-    )
+    wanted = min(group.steps(step_s) * step_tokens, passes_max(cfg) * text_tokens)
     tokens = int(max(wanted, STEPS_MIN * step_tokens))
     return tokens - tokens % int(10 ** (len(str(tokens)) - 2))
 

@@ -396,6 +396,8 @@ class Briefed(Input, frozen=True, tag="_Briefed"):
     keep_bytes: the largest snapshot that a server may keep.
     relayed: the peers that this node reaches only through a relay.
     restore: the number of the founder's last order to restore a snapshot, and that snapshot's digest.
+    invited: the members that have come by a personal invite.
+    is_private: the swarm was never open to anyone, so all have.
     """
 
     trusted: tuple[PeerId, ...] = ()
@@ -403,6 +405,12 @@ class Briefed(Input, frozen=True, tag="_Briefed"):
     keep_bytes: int = limits.GIB
     relayed: tuple[PeerId, ...] = ()
     restore: tuple[int, bytes] = (0, b"")
+    invited: tuple[PeerId, ...] = ()
+    is_private: bool = False
+
+    def is_visitor(self, peer: PeerId) -> bool:
+        """Return whether a member may be anybody who has found the public link."""
+        return bool(self.trusted) and not (self.is_private or peer in self.trusted or peer in self.invited)
 
 
 class Recalled(Input, frozen=True, tag="_Recalled"):

@@ -4,7 +4,7 @@ KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
 
-FRAME_BYTES_MAX = 64 * KIB
+FRAME_BYTES_MAX = 128 * KIB
 """One WebSocket frame. Weights never travel in messages."""
 
 ADDRESSES_MAX = 8
@@ -20,7 +20,7 @@ PEERS_MAX = 10_000
 """Members of one swarm that a node remembers."""
 
 CONTACTS_PER_MESSAGE_MAX = 24
-"""Half a frame: a contact with its certificate is about 1.3 KiB."""
+"""A quarter of a frame: a contact with its certificate is about 1.3 KiB."""
 
 MESH_PEERS_MAX = 9
 """Swarms up to this size are fully connected (measured)."""

@@ -29,6 +29,20 @@ CLASSES = 2
 """Defaults of `Manifest.keep` and `Manifest.classes` (guess)."""
 
 
+class Dates(Struct, frozen=True):
+    """The dates of a run that was planned from people and days. More people then train more tokens.
+
+    begins, ends: Unix times. The end is that of the last day's hours.
+    tokens: the goal that those days give. Once the founder has set another, the dates no longer count.
+    tokens_max: the most that the text bears.
+    """
+
+    begins: Natural
+    ends: Natural
+    tokens: Natural
+    tokens_max: Natural
+
+
 class Plan(Struct, frozen=True, kw_only=True):
     """What the founder expects of a run. Those who join are shown what follows from it.
 
@@ -47,6 +61,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     days: that a group with its own files may take; otherwise 0.
     result: where a language model can be run, in words.
     steps, examples: if the plan has chosen each member's steps, those for the founder's examples; or else 0.
+    dates: None if the founder gave the goal, or if members bring their own files.
     """
 
     parameters: Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
@@ -68,6 +83,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     result: Annotated[str, Meta(max_length=400)] = ""
     steps: Natural = 0
     examples: Natural = 0
+    dates: Dates | None = None
 
 
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -88,7 +104,8 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     keep: the fraction that `hybrid` keeps.
     disjoint: whether `stochastic` and `hybrid` parts are disjoint within a round, as the others are.
     steps: optimiser steps per member. With 0, training runs until the loss stops improving.
-    tokens: tokens that all members train on together, in place of `steps`. More members end sooner.
+    tokens: tokens that all members train on together, in place of `steps`. More members end sooner,
+        unless the run has `dates`.
     target_loss: the swarm stops when any member reaches it.
     codec: the wire encoding of weights. `auto` uses few bits during training and f32 for results.
     plan: see `Plan`.
@@ -158,6 +175,12 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def swarm_steps(self) -> int:
         """The steps of all members together that reach `tokens`; 0 without that goal."""
         return -(-self.tokens // self.step_tokens) if self.step_tokens else 0
+
+    @property
+    def dates(self) -> Dates | None:
+        """The dates that the run keeps however many come; None if more members end it sooner."""
+        dates = self.plan.dates if self.plan and self.has_history else None
+        return dates if dates and dates.tokens == self.tokens else None
 
     @property
     def by_columns(self) -> bool:

@@ -14,6 +14,7 @@ import math
 import struct
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
+from enum import Enum
 from functools import cache
 from typing import Any, Protocol
 
@@ -114,7 +115,7 @@ def all_finite(value: Any) -> bool:
         if kind is float:
             if not math.isfinite(item):
                 return False
-        elif kind not in WITHOUT_FLOATS and not all_finite(item):
+        elif kind not in WITHOUT_FLOATS and not isinstance(item, Enum) and not all_finite(item):
             return False
     return True
 

@@ -29,7 +29,7 @@ from p2ptrain.planning import rounds
 from p2ptrain.planning import server as planning_server
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import START_S
-from p2ptrain.planning.group import GroupCosts
+from p2ptrain.planning.group import GroupCosts, with_dates
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol.schedule import decay, redirected
 from p2ptrain.tasks import text
@@ -56,6 +56,25 @@ def test_a_dozen_people_get_a_larger_model_that_ends_in_two_weeks(home):
     assert f"{last.day} {last:%B %Y}: 14 days for 12 people with 4 h a day" in printed
     assert all(row in printed for row in ("  text ", "each member", "the server", "(chosen)"))
     assert planned(home, "--people", "3", "--hours", "90m", "--days", "3")["size"] == "40m"
+
+
+def test_a_plan_from_days_keeps_its_dates_and_a_goal_in_tokens_has_none(home, tmp_path):
+    words = "--plan", "--data", write_story(tmp_path / "a.txt"), "--set=size=140k", "--people=2", "--yes"
+    home.found(*words, "--share-data", task="text")
+    manifest = home.folder.manifest()
+    assert manifest.dates.begins == pytest.approx(datetime.now().timestamp(), abs=600)
+    assert manifest.dates.tokens == manifest.tokens <= manifest.dates.tokens_max
+    assert home.call("swarm", "set", f"tokens={2 * manifest.tokens}").code == 0
+    assert home.folder.manifest().dates is None
+
+    advice = "advise", "text", "--people", "12"
+    assert "makes a better model by that date" in home.call(*advice).out
+    assert "more help" not in home.call(*advice, "--tokens", "5B").out
+
+
+def test_the_dates_end_with_the_last_days_hours():
+    dates = with_dates(DOZEN, 1000.0, 1e12).dates
+    assert 13 * DAY < dates.ends - 1000 <= 13 * DAY + 4 * 3600
 
 
 @pytest.mark.parametrize("people", ["2", "5", "16"])

@@ -146,6 +146,8 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "diloco-snapshot-offer": rounds.SnapshotOffer(
             rounds.Position(9, bytes(32), 1280, 0), (rounds.Term(bytes(8), 1, 0),), 160_000, (PIECE,), ()
         ),
+        "diloco-wait": rounds.Wait(rounds.WaitFor.PLACE, 120.0),
+        "diloco-checked-speeds": rounds.CheckedSpeeds((rounds.Speed(AUTHOR, 17.5),)),
         "diloco-holders": rounds.Holders(bytes(32), (rounds.Holder(AUTHOR, b"\x05"),)),
         "diloco-referral": rounds.VerifyRequest(AUTHOR),
         "diloco-ruling": rounds.HistoryVerdict(AUTHOR, True, 1280),

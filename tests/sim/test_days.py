@@ -248,7 +248,8 @@ def test_a_member_that_resumes_during_its_hand_over_trains_on():
 
 
 def test_laptops_do_not_slow_a_cards_steps():
-    run = days([online(members(0, to=3), hours=(0, 0.3))], step_s=(1.8, 20.0)).until(0.1)
+    # A server would get the first weights before the laptops, for a tenth of so short a visit.
+    run = days([online(members(0, to=3), hours=(0, 0.3))], step_s=(1.8, 20.0), server=0).until(0.1)
     card, before = run.members[0], run.members[0].learner.step
     trains = requests(card, effects.Train)
     run.until(0.29)

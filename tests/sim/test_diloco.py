@@ -3,6 +3,7 @@
 `test_days.py` has longer runs, with servers and a goal in tokens.
 """
 
+import math
 import re
 from collections import Counter
 from functools import cache
@@ -99,17 +100,17 @@ def test_members_with_a_goal_in_steps_train_on_without_a_budget():
     assert them.finish()
 
 
-def test_batches_follow_speeds_so_that_all_take_the_same_steps():
-    """The fastest member has the task's batch."""
-    speeds, batches = (1.0, 0.75, 0.5, 0.5), (4, 3, 2, 2)
+def test_batches_follow_speeds_so_that_all_take_the_steps_of_the_median_member():
+    """A faster member keeps the task's batch, and takes more steps."""
+    speeds, batches, taken = (1.0, 0.5, 0.375, 0.25), (4, 4, 3, 2), (100, 50, 50, 50)
     them = Swarm(speeds=speeds).until(60)
     before = [(host.learner.step, host.learner.samples) for host in them.hosts]
     work = them.records[-1][1].work
     them.until(160)
-    for host, (step, samples), batch in zip(them.hosts, before, batches, strict=True):
+    for host, (step, samples), batch, wanted in zip(them.hosts, before, batches, taken, strict=True):
         steps = host.learner.step - step
-        assert (steps, host.learner.samples - samples) == (pytest.approx(100, abs=6), batch * steps)
-    assert them.records[-1][1].work - work == pytest.approx(sum(batches) * 100, rel=0.15)
+        assert (steps, host.learner.samples - samples) == (pytest.approx(wanted, abs=6), batch * steps)
+    assert them.records[-1][1].work - work == pytest.approx(math.sumprod(batches, taken), rel=0.15)
 
 
 def test_slices_follow_the_lines_and_a_slow_line_holds_nobody_up():

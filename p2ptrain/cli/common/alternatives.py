@@ -79,6 +79,9 @@ def crowd_lines(manifest: Manifest, options: dict[str, Any]) -> list[str]:
     found = crowd(manifest, options)
     if found is None:
         return []
+    outcome = "the planned tokens are used up sooner and buy less"
+    if manifest.dates and manifest.dates.tokens_max >= 2 * manifest.tokens:
+        outcome = "they add tokens, and the model gains a little"
     rows = [
         ("at once", f"{found.useful} can usefully train at once, of about {found.online} who are online"),
         ("", f"they are {found.speedup:.1f} times as fast as one; the plan counts on {found.counted} people"),
@@ -88,7 +91,7 @@ def crowd_lines(manifest: Manifest, options: dict[str, Any]) -> list[str]:
             f"should take other hours: around the clock (--apart 24), {found.in_shifts} are useful",
         ),
         ("", "or they can run a server (`p2ptrain bootstrap`), or train another model in a second swarm"),
-        ("", "if they come anyway, the planned tokens are used up sooner and buy less"),
-        ("", f"beyond {MEMBERS_MAX} at once, they wait for a place"),
+        ("", f"if they come anyway, {outcome}"),
+        ("", f"beyond {MEMBERS_MAX} at once, they rest until a place is free"),
     ]
     return indented(rows)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.trust.certificates import Role, read_chain, wall_clock
+from p2ptrain.net.trust.certificates import MemberCertificate, Role, read_chain, wall_clock
 from p2ptrain.protocol.inputs import Briefed, Input
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -20,7 +20,7 @@ class Briefing:
         self._network = network
         self._feed = feed
         self._last = Briefed()
-        self._roles: dict[bytes, Role] = {}
+        self._read: dict[bytes, MemberCertificate] = {}
 
     async def run(self) -> None:
         while True:
@@ -28,13 +28,17 @@ class Briefing:
             self.update()
 
     def update(self) -> None:
-        rules = self._network.manager.state.succession
+        state = self._network.manager.state
+        rules = state.succession
         clock_s = wall_clock().timestamp() - loop_time()
         if abs(clock_s - self._last.clock_s) < DRIFT_S:
             clock_s = self._last.clock_s
         keep_bytes = rules.weights_bytes if rules else Briefed().keep_bytes
         relayed = tuple(sorted(self._network.transport.relayed_peers()))
-        brief = Briefed(self.trusted(), clock_s, keep_bytes, relayed, self._network.manager.state.restore)
+        trusted = self.trusted()
+        is_private = not (state.openings or state.profile or rules)
+        invited = () if is_private else self._invited(trusted)
+        brief = Briefed(trusted, clock_s, keep_bytes, relayed, state.restore, invited, is_private)
         if brief != self._last:
             self._last = brief
             self._feed(brief)
@@ -46,11 +50,16 @@ class Briefing:
         if (rules := manager.state.succession) is not None:
             named.append(PeerId(rules.founder))  # a steward could write any role into a certificate
         else:
-            named += self._issuers()
+            named += [one.peer for one in self._members() if one.role is Role.ISSUER]
         return tuple(sorted(peer for peer in set(named) if not manager.revokes(peer)))
 
-    def _issuers(self) -> list[PeerId]:
+    def _invited(self, trusted: tuple[PeerId, ...]) -> tuple[PeerId, ...]:
+        """Return those with a personal invite. A steward could write that into any certificate too."""
+        found = (one for one in self._members() if one.is_invited and one.issuer in (None, *trusted))
+        return tuple(sorted(one.peer for one in found))
+
+    def _members(self) -> list[MemberCertificate]:
         own = self._network.membership
         chains = dict(self._network.contacts.certificates()) | {own.member.peer: own.chain}
-        self._roles = {chain: self._roles.get(chain) or read_chain(chain).role for chain in chains.values()}
-        return [peer for peer, chain in chains.items() if self._roles[chain] is Role.ISSUER]
+        self._read = {chain: self._read.get(chain) or read_chain(chain) for chain in chains.values()}
+        return list(self._read.values())

@@ -153,6 +153,9 @@ class ProgressTracker:
         speed = self._members_speed(now)
         at_this_pace = now + left / speed if speed else self._pace.reaches(goal, now)
         end = daily_pace.end(now, left, at_this_pace, daily=daily, last_per_s=record.steps_per_s, plan=plan)
+        surplus_steps = self._node.context.board.surplus_steps
+        if surplus_steps and manifest.dates and end.at is not None and end.at < manifest.dates.ends:
+            end = daily_pace.End(manifest.dates.ends, "plan")
         if end.at is not None and end.at < now + DAY_S and self._depends_on_absent():
             end = daily_pace.End()
         if (
@@ -169,6 +172,7 @@ class ProgressTracker:
             goal=goal,
             step_tokens=manifest.step_tokens,
             goal_tokens=manifest.tokens,
+            surplus_tokens=surplus_steps * manifest.step_tokens,
             is_joint=is_joint,
             is_text=manifest.task in TEXT_TASKS,
             is_finished=is_finished,
@@ -208,7 +212,11 @@ class ProgressTracker:
         ]
         known = [one for one in speeds if one >= _SPEED_MIN]
         batch = manifest.step_tokens / manifest.example_tokens
-        return len(speeds) * fmean(known) / batch if known else None
+        speed = len(speeds) * fmean(known) / batch if known else None
+        if speed and manifest.plan and manifest.dates:
+            least = speed * manifest.tokens / manifest.dates.tokens_max
+            return max(least, min(speed, manifest.plan.people / manifest.plan.step_s))
+        return speed
 
     def contribution(self) -> Contribution:
         """Return this node's share of the samples that members have reported."""

@@ -139,6 +139,10 @@ class Admitted(Struct, frozen=True):
     until: int = 0
     public: bool = False
 
+    @property
+    def is_invited(self) -> bool:
+        return bool(self.invite) and not self.public
+
 
 class AdmissionBook(Struct, frozen=True):
     """The members an issuer has admitted, keyed by peer text, and the invites it no longer accepts.
@@ -285,7 +289,7 @@ class Admission:
             entry = Admitted(self._free_slot() if slot is None else slot, role, invite, public=public)
         if not self._record(peer, entry, now):
             raise JoinRefusedError(Refusal.FULL)
-        return self.issuer.certify(peer, entry.role, entry.slot, now)
+        return self.issuer.certify(peer, entry.role, entry.slot, now, is_invited=entry.is_invited)
 
     def renew(self, member: MemberCertificate) -> Membership:
         """Renew an authenticated member in its role and slot, even if another issuer admitted it."""
@@ -296,7 +300,8 @@ class Admission:
             raise JoinRefusedError(Refusal.CLOSED)
         entry = self.book.members.get(peer_text(member.peer)) or Admitted(member.slot, member.role)
         self._record(member.peer, entry, now)
-        return self.issuer.certify(member.peer, member.role, member.slot, now)
+        is_invited = member.is_invited or entry.is_invited
+        return self.issuer.certify(member.peer, member.role, member.slot, now, is_invited=is_invited)
 
     def _entry(self, peer: PeerId, role: Role, invite: bytes) -> Admitted | None:
         """Return a peer's entry. An issuer that was only renewed here has yet to use its invite."""

@@ -11,6 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
 from p2ptrain.net.trust.certificates import (
+    INVITED,
     ROLE_URI,
     SLOT_URI,
     Membership,
@@ -135,11 +136,13 @@ class Issuer:
     def expires(self) -> datetime:
         return x509.load_der_x509_certificate(self.certificate).not_valid_after_utc
 
-    def certify(self, peer: PeerId, role: Role, slot: int, now: datetime) -> Membership:
+    def certify(
+        self, peer: PeerId, role: Role, slot: int, now: datetime, *, is_invited: bool = False
+    ) -> Membership:
         """Issue a membership certificate."""
         issuer = x509.load_der_x509_certificate(self.certificate)
         key = Ed25519PublicKey.from_public_bytes(peer)
-        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, peer_text(peer))])
+        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, peer_text(peer)), *[INVITED] * is_invited])
         life = (now, min(now + LEAF_LIFE, issuer.not_valid_after_utc))
         leaf = (
             _certificate(name, key, issuer.subject, self._key, life)

@@ -31,6 +31,9 @@ SWARM_DOMAIN = b"p2ptrain-swarm-v1\0"
 HOST_SUFFIX = ".peer.invalid"
 ROLE_URI = "p2ptrain:role:"
 SLOT_URI = "p2ptrain:slot:"
+INVITED = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, "invited")
+"""In the subject of a member that has come by a personal invite."""
+
 DELEGATE_PREFIX = "p2ptrain by "
 """With a 52-character peer id, this fills the 64 characters allowed in a common name."""
 
@@ -84,6 +87,7 @@ class MemberCertificate(Struct, frozen=True):
     Attributes:
         slot: numbers the members from 0, for sharding data.
         issuer: the member that signed it, if that member issues with its own key.
+        is_invited: it has come by a personal invite, and not by a public one.
     """
 
     peer: PeerId
@@ -91,6 +95,7 @@ class MemberCertificate(Struct, frozen=True):
     slot: int
     expires: datetime
     issuer: PeerId | None = None
+    is_invited: bool = False
 
 
 class CertificateChain(Struct, frozen=True, array_like=True):
@@ -231,7 +236,10 @@ def read_leaf(der: bytes) -> MemberCertificate:
             raise _foreign("the certificate's name does not match its key")
         _check_leaf_use(leaf)
         role, slot = _role_and_slot(alternative.get_values_for_type(x509.UniformResourceIdentifier))
-        return MemberCertificate(peer, role, slot, leaf.not_valid_after_utc, _delegate(leaf.issuer))
+        is_invited = INVITED in leaf.subject
+        return MemberCertificate(
+            peer, role, slot, leaf.not_valid_after_utc, _delegate(leaf.issuer), is_invited
+        )
     except _UNREADABLE:
         raise _foreign("the certificate cannot be read") from None
 

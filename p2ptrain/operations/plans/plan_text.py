@@ -16,7 +16,7 @@ from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.planning.group import AT_ONCE_MAX, GroupCosts, with_cycles
 from p2ptrain.planning.needs import needs_of
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.manifest import Dates, Manifest
 from p2ptrain.protocol.types import clean, plural
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data.folders import HUB_PREFIX
@@ -196,6 +196,8 @@ def _group_rows(manifest: Manifest) -> _Rows:
     rows = [("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day")]
     if plan.people > 1:
         rows += [("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)]
+    if manifest.dates is not None:
+        rows.append(("more help", _more_help(manifest.dates)))
     rows.append(("each member", f"{sends}; receives {human_bytes(group.received)}, with its downloads"))
     if costs.founders_bytes > 0:
         rows.append(("", f"you also send the data once: {human_bytes(costs.founders_bytes)}"))
@@ -220,6 +222,12 @@ def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
             ("", f"one computer is enough: it needs {in_hours(alone_s)}, and a group gets no better model")
         )
     return indented(rows)
+
+
+def _more_help(dates: Dates) -> str:
+    if dates.tokens_max < 1.25 * dates.tokens:
+        return "ends the run sooner, as the text is too short for more tokens"
+    return f"makes a better model by that date, with up to {rounded(dates.tokens_max)} tokens"
 
 
 def _text_needed(manifest: Manifest) -> str:

@@ -41,13 +41,13 @@ def weights_to_export(
     if snapshot is not None:
         kept, name = find_kept(folder, snapshot)
         parts = fragments_of(home, folder, kept)
-        return shared_result(home, folder, device, kept.work, len(kept.offer.parts), parts), name
+        return shared_result(home, folder, device, kept.progress, len(kept.offer.parts), parts), name
     if isinstance(folder, PastStage) and folder.kept.exists() and not any(folder.checkpoint.glob("*")):
         from p2ptrain.daemon.training.kept_weights import KeptWeights
         from p2ptrain.strategies.diloco.state.ancestry import Label
 
         label, count, parts = KeptWeights(folder.blobs, folder.kept, 0).saved()
-        work = Label.decode(label).position.work
+        work = Label.decode(label).position.progress
         return shared_result(home, folder, device, work, count, parts), "the server's last weights"
     if last:
         return trained_result(home, folder, device), LAST

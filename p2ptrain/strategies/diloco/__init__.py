@@ -13,6 +13,8 @@ Use it when the model is too large for `gossip` to exchange often.
 #     record       a leader's signed message that closes one round and opens another, like an entry of a log
 #     history      a chain of records; a *term* is a stretch of it that one leader wrote
 #     work         the examples that weights have been trained on
+#     progress     the work less its *surplus*, which a crowd has done beyond the planned pace
+#     visitor      a member that has come by a public invite
 #     snapshot     the shared weights at one record, for a member that cannot replay the records
 #     keyframe     a record after which all members round their shared weights alike, so that a small
 #                  snapshot is exact; the local weights keep the difference, and send it with the next update
@@ -51,7 +53,8 @@ Use it when the model is too large for `gossip` to exchange often.
 #     TRYING     it asks a member with more work for the records that continue its own
 #     LOADING    there are none, so it downloads and tests that member's snapshot
 #     FOLLOWING  it checks and applies its leader's records
-#     RESTING    it is paused, its steps are in doubt, its uplink cannot deliver, or its traffic is used up
+#     RESTING    it is paused, its steps are in doubt, its uplink cannot deliver, its traffic is used up,
+#                or its leader has turned it away
 #     FINISHED   it only serves the result
 #
 # Who leads: the member whose history has the most work that the others can believe.
@@ -76,6 +79,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #       a member's states                  following.py
 #       when the swarm is split            rivals.py
 #       what a leader does                 leader.py, pace.py, tally.py, ending.py
+#       when more come than planned        surplus.py, places.py, rations.py
 #       what members check in a record     checks.py, limits.py, audits.py
 #       when another history is believed   evidence.py
 #       when weights are spoilt            losses.py, with the limits in ../state/rises.py

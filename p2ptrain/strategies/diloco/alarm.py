@@ -59,7 +59,11 @@ class ValidationAlarm:
         if self._accepted is not None and step < self._accepted_until:
             return has_risen(manifest, found, self._accepted, DOUBTFUL)
         lowest = self._lowest
-        if lowest is None or found.loss < lowest.loss or has_rate_risen(manifest, lowest.work, found.work):
+        if (
+            lowest is None
+            or found.loss < lowest.loss
+            or has_rate_risen(manifest, lowest.progress, found.progress)
+        ):
             lowest = self._lowest = found
             self._deferred_to = None
         is_spoilt = best is not None and has_risen(manifest, found, best)

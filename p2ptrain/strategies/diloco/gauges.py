@@ -112,7 +112,8 @@ class Gauges:
         manifest = self._ctx.manifest
         cycle_s = (now - began) * self._member.fragments / (len(self._marks) - 1)
         pace = self._batch_share * work.batch / self._batch
-        cycles = (manifest.steps or manifest.swarm_steps / members) * work.step_s / pace / cycle_s
+        steps_each = manifest.steps or manifest.swarm_steps / self._member.advancing(members)
+        cycles = steps_each * work.step_s / pace / cycle_s
         if 0 < cycles < CYCLES_MIN:
             self._ctx.pacing.speedup.forget()
             return

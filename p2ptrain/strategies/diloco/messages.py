@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import Annotated, ClassVar
 
 import msgspec
@@ -12,7 +13,7 @@ from p2ptrain.protocol.messages import Message, Natural, Number, PeerName, Piece
 from p2ptrain.protocol.shared_effects import WHOLE, Span
 from p2ptrain.protocol.types import PeerId
 
-MEMBERS_MAX = 128
+MEMBERS_MAX = 256
 """Members of one round. The proof of a mean then fills two thirds of a frame."""
 
 SLICES_MAX = 32
@@ -53,12 +54,19 @@ class Position(Struct, frozen=True, array_like=True, gc=False):
 
     work: the examples behind the shared weights.
     ended: the goal in steps, if the history has reached it here.
+    surplus: the part of the work that was beyond the planned pace; see `history/surplus.py`.
     """
 
     round: Natural = 0
     digest: Digest = b""
     work: Natural = 0
     ended: Natural = 0
+    surplus: Natural = 0
+
+    @property
+    def progress(self) -> int:
+        """The work that counts towards the goal, and that sets the learning rate."""
+        return self.work - self.surplus
 
 
 class Term(Struct, frozen=True, array_like=True, gc=False):
@@ -113,7 +121,7 @@ class Record(Message, frozen=True):
     round: the round that it opens, for the fragment `round % fragments`.
     means: the result of the round that it closes; see `Member.closed_by`.
     rate, momentum: of the outer step on them.
-    work, ended: see `Position`.
+    work, ended, surplus: see `Position`.
     members: who takes part, the leader first and then by seniority. A server is not among them.
     slices: empty if no round is opened, because the leader is alone or the run has ended.
     wait_s, deadline_s: members send their contributions after the first time, and within the second.
@@ -163,6 +171,7 @@ class Record(Message, frozen=True):
     planned: Examples = 0
     round_s: Duration = 0.0
     servers: Annotated[int, Meta(ge=0, le=MEMBERS_MAX)] = 0
+    surplus: Natural = 0
 
     @property
     def leader(self) -> PeerId:
@@ -174,8 +183,10 @@ class Record(Message, frozen=True):
         return max(1, self.planned)
 
     def position(self) -> Position:
-        digest = hashlib.sha256(msgspec.msgpack.encode(self)).digest()
-        return Position(self.round, digest, self.work, self.ended)
+        # Checkpoints hold records from before that last field, and their digests must stay.
+        fields = self if self.surplus else msgspec.structs.astuple(self)[:-1]
+        digest = hashlib.sha256(msgspec.msgpack.encode(fields)).digest()
+        return Position(self.round, digest, self.work, self.ended, self.surplus)
 
     @property
     def is_sound(self) -> bool:
@@ -256,6 +267,17 @@ class Proof(Message, frozen=True):
     carried: Annotated[tuple[SignedBytes, ...], Meta(max_length=MEMBERS_MAX)]
 
 
+class Speed(Struct, frozen=True, array_like=True, gc=False):
+    peer: PeerName
+    examples_per_s: Annotated[float, Meta(ge=0, le=1e12)]
+
+
+class CheckedSpeeds(Message, frozen=True):
+    """A judge tells its leader how fast members train whose work passes. One that fails has 0."""
+
+    speeds: Annotated[tuple[Speed, ...], Meta(max_length=MEMBERS_MAX)]
+
+
 class Complaint(Message, frozen=True):
     """A member has found an aggregator's mean to be wrong, and asks the leader to check it too."""
 
@@ -330,6 +352,21 @@ class Ready(Message, frozen=True):
     parts: PartBits
     relayed: Natural = 0
     kept: Digest = b""
+
+
+class WaitFor(IntEnum):
+    PLACE = 0
+    RATION = 1
+    """Too many snapshots have brought no work."""
+    SERVER = 2
+    """That gets the first weights before any newcomer."""
+
+
+class Wait(Message, frozen=True):
+    """A leader turns a member away for now. It rests for so long, and then asks again."""
+
+    what: WaitFor
+    rest_s: Duration
 
 
 class SnapshotOffer(Message, frozen=True):

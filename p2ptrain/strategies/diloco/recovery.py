@@ -200,7 +200,7 @@ class Recovery:
     # -- comparing -------------------------------------------------------------------------------------
 
     def _now(self, loss: float) -> Measured:
-        return Measured(loss, self._member.history.applied.work + self._member.local_work)
+        return Measured(loss, self._member.history.applied.progress + self._member.local_work)
 
     @property
     def _is_excused(self) -> bool:
@@ -213,7 +213,7 @@ class Recovery:
         scores = self._ctx.scores
 
         def has_risen_for(new: Figure, best: Figure) -> bool:
-            good = Measured(best.loss, self._rounds.best_work)
+            good = Measured(best.loss, self._rounds.best_progress)
             return has_common_loss_risen(self._ctx.manifest, self._now(new.loss), good)
 
         is_smooth = self._ctx.manifest.tokens and not scores.has_new_judge
@@ -225,7 +225,7 @@ class Recovery:
         keep = self._own.keep
         if keep.offer is None or self._rounds.is_behind_best or self._is_excused:
             return None
-        return Measured(keep.reached, self._rounds.best_work)
+        return Measured(keep.reached, self._rounds.best_progress)
 
     @property
     def _local_noise(self) -> float:

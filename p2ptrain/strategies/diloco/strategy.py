@@ -34,6 +34,8 @@ MESSAGES = (
     messages.LossReport,
     Catalogue,
     DataRead,
+    messages.Wait,
+    messages.CheckedSpeeds,
 )
 """A message's place is its kind, which is signed. `WorkClaim` must keep it: checkpoints hold claims."""
 

@@ -39,7 +39,9 @@ def judged(answer=scored, can_check=True, start=0, starts=None, **agreed):
             used = {peer: one._replace(stretch=stretches[peer]) for peer, one in used.items()}
         for one in used.values():
             member.pieces.keep(one.update.blob, member.proof_rounds)
-        record = SimpleNamespace(round=number, slices=[Slice(peer, 0, WHOLE) for peer in PEERS])
+        record = SimpleNamespace(
+            round=number, leader=PEERS[0], slices=[Slice(peer, 0, WHOLE) for peer in PEERS]
+        )
         judge.on_mean(record, (0, WHOLE), used)
         member.pieces.advance()
         while effects := member.out.drain():

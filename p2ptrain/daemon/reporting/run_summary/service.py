@@ -137,7 +137,7 @@ class AccountService:
         found = []
         for one in snapshots.read(self._parts.folder).rollbacks:
             # Without a goal in tokens, the curve goes by all that was trained, which never goes back.
-            work = one.work * unit if self._manifest.swarm_steps else self._work(view)
+            work = (one.work - one.surplus) * unit if self._manifest.swarm_steps else self._work(view)
             found.append(RunRollback(one.at, self._stage, work, one.lost * unit, one.by is None))
         self._curve.roll_back(found)
 

@@ -5,18 +5,22 @@ from msgspec.structs import replace
 from p2ptrain.coordination.board import NewestSnapshot
 from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco.history.following import RECORDS_AT_ONCE, Following
+from p2ptrain.strategies.diloco.history.places import Places
+from p2ptrain.strategies.diloco.history.rations import Rations
 from p2ptrain.strategies.diloco.history.states import State
 from p2ptrain.strategies.diloco.messages import (
     HOLDERS_MAX,
+    MEMBERS_MAX,
     Holder,
     Holders,
     Position,
     Ready,
     Redirect,
     SnapshotOffer,
+    Wait,
+    WaitFor,
     bits_of,
 )
-from p2ptrain.strategies.diloco.rounds.followers import FOLLOWERS_MAX
 from p2ptrain.strategies.diloco.state.member import SNAPSHOT_CYCLES, USUAL_RATE
 
 FRESH_CYCLES = 2
@@ -33,6 +37,8 @@ class Answers:
         self._member = following.member
         self._leader = following.leader
         self._snapshots = following.snapshots
+        self._places = Places(self._member, self._leader)
+        self._rations = Rations(self._member, self._leader.followers)
         self._begun: dict[PeerId, bytes] = {}
         self._written = Position()
 
@@ -47,6 +53,8 @@ class Answers:
         if has_nothing or (following.state is State.FINISHED and not member.has_ended):
             return None
         following.election.on_answer(peer)
+        if not self._places.admit(peer, said):
+            return None
         # Its candidacy has counted work done alone, so that must be in the history before anybody follows.
         if member.long_work and not leader.is_active and following.state is not State.FINISHED:
             return following.branch()  # the peer asks again
@@ -89,11 +97,11 @@ class Answers:
             if self._written != position:
                 self._written = position
                 self._snapshots.write()
-            return NewestSnapshot(position.work // member.work.batch, member.has_ended)
+            return NewestSnapshot(position.progress // member.work.batch, member.has_ended)
         if newest is None:
             return None
         return NewestSnapshot(
-            newest.position.work // member.work.batch, is_present and member.has_ended, newest.parts
+            newest.position.progress // member.work.batch, is_present and member.has_ended, newest.parts
         )
 
     def _can_replay(self, said: Ready) -> bool:
@@ -116,10 +124,13 @@ class Answers:
         member = self._member
         for offer in self._snapshots.usable():
             if said.wants_snapshot and offer.position.digest == said.snapshot:
-                remember(self._begun, peer, said.snapshot, FOLLOWERS_MAX)
+                remember(self._begun, peer, said.snapshot, MEMBERS_MAX)
+                self._rations.on_begun(peer)
                 return member.out.send(peer, self._holders(peer, offer))
         if said.wants_snapshot:
             if chosen := self._choose(peer, said):
+                if rest_s := self._rations.request(peer, chosen):
+                    return self._places.turn_away(peer, Wait(WaitFor.RATION, rest_s))
                 member.out.send(peer, replace(chosen, carried=self._witnesses()))
                 return member.out.send(peer, self._holders(peer, chosen))
             self._prepare()

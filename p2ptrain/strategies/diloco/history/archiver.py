@@ -297,7 +297,8 @@ class Archiver:
         """
         member = self._member
         if self.is_archiver:
-            rollback = Rollback(member.unix_time, by, member.label.position.work, lost)
+            position = member.label.position
+            rollback = Rollback(member.unix_time, by, position.work, lost, surplus=position.surplus)
             self._out.add(Note("rolled_back", {"steps": lost // member.work.batch, "peer": short(by)}))
             self._publish(self._catalogue.with_rollback(rollback))
 
@@ -316,7 +317,7 @@ class Archiver:
         member = self._member
         parent = label_of(kept.offer)
         digest = member.unique_digest()
-        position = Position(parent.position.round + 1, digest, kept.work)
+        position = Position(parent.position.round + 1, digest, kept.work, surplus=parent.position.surplus)
         restored = replace(kept.offer, position=position, terms=parent.terms_with(digest[:8]))
         rollback = self._rollback_to(parent, by)
         followers = following.leader.followers.audience()
@@ -342,9 +343,8 @@ class Archiver:
         first = fork.round + 1 if fork else label.terms[0].round
         late = max(first, label.position.round - LATE_CYCLES * member.fragments)
         lost = max(0, label.position.work - good.position.work)
-        return Rollback(
-            member.unix_time, by, good.position.work, lost, Mark.at(label, first), Mark.at(label, late)
-        )
+        marks = Mark.at(label, first), Mark.at(label, late)
+        return Rollback(member.unix_time, by, good.position.work, lost, *marks, good.position.surplus)
 
     def _on_restored(self, rollback: Rollback, followers: list[PeerId], has_worked: bool) -> None:
         if has_worked:

@@ -54,17 +54,20 @@ def fault(member: Member, record: Record, claims: Sequence[SignedClaim], *, is_t
         return "an outer learning rate or momentum that the manifest does not give"
     if record.wait_s > limits.longest_wait_s(member) or record.deadline_s > limits.longest_deadline_s(member):
         return "a round that is too long"
-    if ends_early(member, record.ended, record.work):
+    if not _has_possible_surplus(member, record):
+        return "a surplus that its work does not give"
+    if ends_early(member, record.ended, record.work - record.surplus):
         return "an end before the goal"
     return ""
 
 
-def ends_early(member: Member, ended: int, work: int) -> bool:
-    """Return whether a history claims to have ended, with less work than the goal asks for.
+def ends_early(member: Member, ended: int, progress: int) -> bool:
+    """Return whether a history claims to have ended, with less progress than the goal asks for.
 
     Another goal than today's may have ended the history once, and means nothing now.
     """
-    return 0 < member.ctx.count.goal == ended and work < member.goal_work and not member.is_overdue(CLOCKS_S)
+    is_short = 0 < member.ctx.count.goal == ended and progress < member.goal_work
+    return is_short and not member.is_overdue(CLOCKS_S)
 
 
 def _is_signed_for(member: Member, record: Record, claims: Sequence[SignedClaim]) -> bool:
@@ -84,6 +87,12 @@ def _is_signed_for(member: Member, record: Record, claims: Sequence[SignedClaim]
         return False
     added = added_work(member, record.round, record.own + sum(record.counted))
     return record.work == member.history.tip.work + added
+
+
+def _has_possible_surplus(member: Member, record: Record) -> bool:
+    """Go by the plan's dates, since a record may be from before the founder has set another goal."""
+    plan, tip = member.ctx.manifest.plan, member.history.tip
+    return 0 <= record.surplus - tip.surplus <= (record.work - tip.work if plan and plan.dates else 0)
 
 
 def _has_planned_rates(member: Member, record: Record) -> bool:

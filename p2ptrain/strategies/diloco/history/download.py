@@ -212,8 +212,8 @@ class SnapshotDownload:
         if reply is None or self._then is None:
             return self._end(Outcome.NOT_SENT)
         self.loss = reply.losses[0]
-        theirs = Measured(self.loss, self.offer.position.work)
-        own = Measured(self.own_loss, self._member.history.tip.work + self._member.long_work)
+        theirs = Measured(self.loss, self.offer.position.progress)
+        own = Measured(self.own_loss, self._member.history.tip.progress + self._member.long_work)
         if not math.isfinite(self.loss):
             return self._end_if_gpu_is_sound(Outcome.SPOILT)
         if math.isnan(own.loss):  # there is nothing to compare with

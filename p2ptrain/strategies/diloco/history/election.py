@@ -201,7 +201,8 @@ class Election:
         speed = limits.planned_speed(member)
         if not (speed and member.goal_work):
             return 0.0
-        heard = {peer: steps * member.work.batch for peer, steps in self._ctx.board.heard.items()}
+        surplus = member.history.tip.surplus
+        heard = {peer: steps * member.work.batch + surplus for peer, steps in self._ctx.board.heard.items()}
         longest_s = 0.0
         for peer, work in (self._claimed | heard).items():
             missed_s = (work - member.history.tip.work - member.local_work) / speed

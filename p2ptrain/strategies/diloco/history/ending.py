@@ -3,7 +3,7 @@
 import math
 
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.diloco.messages import Ready
+from p2ptrain.strategies.diloco.messages import Ready, Record
 from p2ptrain.strategies.diloco.state.member import Member
 
 LONE_CYCLES = 6
@@ -36,7 +36,7 @@ class Ending:
     def is_complete(self, members: Members, rounds: int) -> bool:
         member = self._member
         cycles = LONE_CYCLES if len(members) == 1 else 1
-        has_work = member.history.tip.work >= member.goal_work or member.is_overdue()
+        has_work = member.history.tip.progress >= member.goal_work or member.is_overdue()
         return rounds >= cycles * member.fragments and has_work
 
     def is_due(self, members: Members, *, is_anyone_behind: bool) -> bool:
@@ -62,6 +62,11 @@ class Ending:
         if len(members) == 1:
             return all(one.is_done for one in members.values())
         recent = (member.history.record(member.history.tip.round - age) for age in range(member.overlap + 1))
-        cycle = max((one.own + sum(one.counted) for one in recent if one), default=0)
+        cycle = max((self._cycle_progress(one) for one in recent if one), default=0)
         is_most = 2 * sum(one.is_done for one in members.values()) > len(members)
-        return is_most or member.history.tip.work + cycles * cycle >= member.goal_work
+        return is_most or member.history.tip.progress + cycles * cycle >= member.goal_work
+
+    def _cycle_progress(self, record: Record) -> int:
+        """Return the progress of a cycle of such records."""
+        before = self._member.history.record(record.round - 1) or record
+        return record.own + sum(record.counted) - self._member.fragments * (record.surplus - before.surplus)

@@ -30,7 +30,7 @@ from p2ptrain.strategies.diloco.history.resting import Resting
 from p2ptrain.strategies.diloco.history.rivals import Rivals
 from p2ptrain.strategies.diloco.history.states import State
 from p2ptrain.strategies.diloco.history.watch import Watch
-from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record
+from p2ptrain.strategies.diloco.messages import Record
 from p2ptrain.strategies.diloco.rounds import schedule
 from p2ptrain.strategies.diloco.rounds.aggregator import Aggregator
 from p2ptrain.strategies.diloco.rounds.auditor import Auditor
@@ -203,9 +203,7 @@ class Engine:
         """Whether steps would be lost now. Those of a GPU that is being tested are wanted even so."""
         if self.member.health is Health.PROBATION:
             return self.following.state is not State.RESTING or self._ctx.board.is_leaving
-        record = self.record
-        has_no_place = record and len(record.members) == MEMBERS_MAX and self._ctx.me not in record.members
-        return self.following.is_outdated or bool(has_no_place) or self._ctx.board.is_leaving
+        return self.following.is_outdated or self._ctx.board.is_leaving
 
     @property
     def has_ended(self) -> bool:
@@ -268,6 +266,10 @@ class Engine:
     @property
     def best_work(self) -> int:
         return self._best.label.position.work + self._best.local_work
+
+    @property
+    def best_progress(self) -> int:
+        return self.best_work - self._best.label.position.surplus
 
     def forget_ordered_best(self) -> bool:
         """Return whether the best weights are of a history that the founder has given up. True only once."""
@@ -348,11 +350,12 @@ class Engine:
         member = self.member
         board = self._ctx.board
         record = following.record
-        work = member.history.applied.work
+        work = member.history.applied.progress
         is_in_group = record is not None and len(record.members) > 1
         if not (is_in_group or member.has_ended):
             work += member.local_work
         board.steps = work // member.work.batch if member.has_weights else board.steps
+        board.surplus_steps = member.history.applied.surplus // member.work.batch
         board.is_current = member.has_weights and not following.is_outdated
         board.is_shared = record is not None and self._ctx.me in record.members and not member.is_stalled
         board.has_ended = member.has_ended
@@ -452,6 +455,12 @@ class Engine:
                 following.on_redirect(peer, message)
             case messages.SnapshotOffer():
                 self._offers.on_offer(incoming, message)
+            case messages.Wait(messages.WaitFor.RATION) if self._offers.is_unsent and peer == following.other:
+                self._offers.on_unsent(peer)  # a rest would not mend its line
+            case messages.Wait():
+                self._resting.on_wait(peer, message)
+            case messages.CheckedSpeeds():
+                self.member.checked.on_speeds(peer, message)
             case messages.Holders():
                 self._offers.on_holders(peer, message)
             case messages.VerifyRequest():

@@ -75,7 +75,8 @@ def is_possible(member: Member, offer: SnapshotOffer) -> bool:
     if sum(sizes) > offer.parameters + 64 or max(sizes) > 2 * offer.parameters / len(sizes) + 64:
         return False
     is_in_range = not limits.is_invented(position.round, position.work, 1 if member.serves else 2)
-    return is_in_range and not checks.ends_early(member, position.ended, position.work)
+    is_in_range &= position.surplus <= (position.work if plan and plan.dates else 0)
+    return is_in_range and not checks.ends_early(member, position.ended, position.progress)
 
 
 def witnesses(

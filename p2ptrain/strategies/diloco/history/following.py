@@ -33,6 +33,7 @@ from p2ptrain.strategies.diloco.messages import (
     Ready,
     Record,
     Redirect,
+    WaitFor,
     bits_of,
 )
 from p2ptrain.strategies.diloco.rounds.auditor import Auditor
@@ -67,6 +68,7 @@ class Following:
     download: set while LOADING.
     lost_track_of: a leader whose records did not give its weights here, so that only a snapshot helps.
     refused: why it last turned a member's weights down, by that member.
+    turned_away: what a leader has made it wait for, until it has a place.
     wants_place: false for a server, and for a member that has handed over all its work.
     """
 
@@ -91,6 +93,7 @@ class Following:
         self.download: SnapshotDownload | None = None
         self.lost_track_of: PeerId | None = None
         self.refused: dict[PeerId, str] = {}
+        self.turned_away: WaitFor | None = None
         self._objected_at = -math.inf
         self.wants_place = not member.serves
 
@@ -157,6 +160,7 @@ class Following:
     def lead(self) -> None:
         """Enter LEADING: follow nobody, and campaign."""
         self._enter(State.LEADING)
+        self.turned_away = None
         self.replica.redo()
         self._campaign()
 
@@ -171,6 +175,7 @@ class Following:
         """Enter LOADING: download and test the upstream's snapshot."""
         self._enter(State.LOADING, upstream)
         self.download = download
+        self.turned_away = None
         self.snapshots.add(download.offer)
         download.start()
 
@@ -179,7 +184,7 @@ class Following:
         self.pass_followers(upstream.peer)
         self._enter(State.FOLLOWING, upstream)
         self.replica.leader = upstream.peer
-        self.lost_track_of = None
+        self.lost_track_of = self.turned_away = None
         self.refused = {}
         upstream.began = upstream.heard = self._ctx.now
         upstream.wants_snapshot = False

@@ -8,6 +8,7 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco.history import checks, limits
 from p2ptrain.strategies.diloco.history.ending import Ending, Members
 from p2ptrain.strategies.diloco.history.pace import Pace, pace_of, slice_rates
+from p2ptrain.strategies.diloco.history.surplus import Surplus
 from p2ptrain.strategies.diloco.history.tally import Count, Tally
 from p2ptrain.strategies.diloco.messages import EXAMPLES_MAX, WAIT_MAX_S, Mean, Ready, Record
 from p2ptrain.strategies.diloco.rounds.auditor import Auditor
@@ -49,6 +50,7 @@ class Leader:
         self._replica = replica
         self._ready = ready
         self._ending = Ending(member)
+        self._surplus = Surplus(member)
         self.resign()
 
     def resign(self) -> None:
@@ -132,13 +134,16 @@ class Leader:
         has_ended = is_complete and not self.collector.open
         is_keyframe = self.wants_keyframe and not is_final  # the result is not rounded
         self._term = self._term or member.unique_digest()[:8]
+        added = checks.added_work(member, tip.round + 1, count.examples)
+        cycle_s = max(pace.round_s, member.round_s) * member.fragments
         record = Record(
             round=tip.round + 1,
             parent=tip.digest,
             means=means,
             rate=rate,
             momentum=momentum,
-            work=tip.work + checks.added_work(member, tip.round + 1, count.examples),
+            work=tip.work + added,
+            surplus=tip.surplus + (0 if final else self._surplus.of(added, cycle_s)),
             ended=member.goal if has_ended else 0,
             members=tuple(members),
             slices=slices,
@@ -184,7 +189,7 @@ class Leader:
         """Return a cycle's share of the run."""
         member = self._member
         manifest = self._ctx.manifest
-        run_steps = manifest.steps or manifest.swarm_steps / effective_members or math.inf
+        run_steps = manifest.steps or manifest.swarm_steps / member.advancing(effective_members) or math.inf
         if not pace.step_s:
             return member.rule.interval / run_steps
         return min(max(0.0, member.round_s) * member.fragments / pace.step_s / run_steps, 1.0)

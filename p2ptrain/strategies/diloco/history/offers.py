@@ -203,8 +203,8 @@ class Offers:
         download = following.download
         assert download is not None
         if outcome is Outcome.NOT_SENT:
-            return self._on_unsent(upstream.peer)
-        if self._unsent_since < math.inf and member.rank(upstream.peer):
+            return self.on_unsent(upstream.peer)
+        if self.is_unsent and member.rank(upstream.peer):
             following.election.pardon(upstream.peer)
         self._unsent_since = math.inf
         if outcome is Outcome.FAULTY:
@@ -244,7 +244,12 @@ class Offers:
         then = partial(self._on_taken, upstream, offer, self._left_behind(offer))
         return following.open(partial(following.replica.take, offer), then)
 
-    def _on_unsent(self, peer: PeerId) -> None:
+    @property
+    def is_unsent(self) -> bool:
+        """Whether the last download has failed."""
+        return self._unsent_since < math.inf
+
+    def on_unsent(self, peer: PeerId) -> None:
         """Give up a download that has failed.
 
         The parts stay for the next attempt. A member that has given up waiting trains during it.

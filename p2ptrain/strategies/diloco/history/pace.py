@@ -44,6 +44,7 @@ def planned_round_s(member: Member, members: Collection[Ready], servers: int) ->
     """Return the time between rounds that gives the run its planned traffic; 0 if the uplink decides.
 
     While some of the plan's people are away, the others keep its pace, so an hour always costs the same.
+    So does a crowd, as far as its work does not bring the end nearer.
     """
     plan = member.ctx.manifest.plan
     if plan is None or not members:
@@ -53,7 +54,7 @@ def planned_round_s(member: Member, members: Collection[Ready], servers: int) ->
         schedule.usual([one.step_s for one in members]) or plan.step_s, plan.step_s / limits.FASTER_MAX
     )
     speed = sum(1 / max(one.step_s, usual_s) for one in members)
-    cycle_s = plan.cycle_steps / max(speed, max(1, plan.people) / plan.step_s)
+    cycle_s = plan.cycle_steps / max(member.least_share * speed, max(1, plan.people) / plan.step_s)
     return cycle_s * _share(len(members), servers) / member.fragments
 
 
@@ -88,7 +89,7 @@ def pace_of(member: Member, members: Collection[Ready], servers: int, served: in
     """
     listeners = servers + 2 * served
     chosen_s = planned_round_s(member, members, servers)
-    step_s = min((one.step_s for one in members if one.step_s > 1e-9), default=0.0)
+    step_s = schedule.usual([one.step_s for one in _full(member, members) if one.step_s > 1e-9])
     size_bytes = schedule.sent_bytes(member.fragment_bytes, len(members) + listeners, slices)
     slowest_s = max(schedule.DRIFT_STEPS * step_s / member.fragments, 2 * chosen_s)
     setters = _pace_setters(member, members, size_bytes, slowest_s)
@@ -123,15 +124,22 @@ def _usual_step_s(members: Collection[Ready], common_s: Seconds) -> Seconds:
     return max(common_s, schedule.usual([one.step_s for one in members]))
 
 
+def _full(member: Member, members: Collection[Ready]) -> list[Ready]:
+    """Return the members whose medians stand for all: no laptops beside GPUs."""
+    plan = member.ctx.manifest.plan
+    everyone = list(members)
+    if plan is None:
+        return everyone
+    percents = [round(100 * plan.step_s / one.step_s) if one.step_s > 1e-9 else 100 for one in everyone]
+    return [everyone[at] for at in full_members(percents, 100)]
+
+
 def _pace_setters(
     member: Member, members: Collection[Ready], size_bytes: float, slowest_s: Seconds
 ) -> list[Ready]:
     """Return those whose median uplink sets the pace: no laptops beside GPUs, and no far slower half."""
-    plan = member.ctx.manifest.plan
-    setters = list(members)
-    if plan is None or not member.goal_work:
-        return setters
-    percents = [round(100 * plan.step_s / one.step_s) if one.step_s > 1e-9 else 100 for one in setters]
-    setters = [setters[at] for at in full_members(percents, 100)]
+    if member.ctx.manifest.plan is None or not member.goal_work:
+        return list(members)
+    setters = _full(member, members)
     quick = [one for one in setters if not one.rate or size_bytes <= one.rate * slowest_s]
     return quick if 2 * len(quick) >= len(setters) else setters

@@ -1,13 +1,14 @@
-"""Takes a member out of the rounds while it is paused, doubted, out of traffic, or of too little use."""
+"""Takes a member out of the rounds while it is paused, doubted, turned away, out of traffic or of no use."""
 
 import math
 from statistics import fmean
 
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.rate_limit import backoff
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco.history.following import Following
 from p2ptrain.strategies.diloco.history.states import State
+from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Wait, WaitFor
 from p2ptrain.strategies.diloco.rounds import allowance
 from p2ptrain.strategies.diloco.rounds.contributor import Contributor
 from p2ptrain.strategies.diloco.state.health import APART
@@ -22,6 +23,8 @@ REST_MAX_S = 4 * 3600.0
 
 SERVER_REST_S: Seconds = 120.0
 """Long enough for the members to go on by themselves. The server leads again only once it has caught up."""
+
+REASONS = {WaitFor.PLACE: "the swarm is full", WaitFor.RATION: "snapshots are rationed"}
 
 
 class Resting:
@@ -46,8 +49,24 @@ class Resting:
         elif member.serves and member.is_stalled and following.leader.is_active:  # its disk may be full
             self._rest(SERVER_REST_S, "it gets none of the members' work")
             member.empty_rounds = 0
-        if ctx.now < self._until and not self._do_others_train():
+        is_rationed = following.turned_away is WaitFor.RATION
+        if ctx.now < self._until and not (is_rationed or self._do_others_train()):
             self._until = -math.inf
+
+    def on_wait(self, peer: PeerId, message: Wait) -> None:
+        """Rest on the word of a trusted leader, or of any in a swarm that is large enough to be full."""
+        following = self._following
+        member = self._member
+        if peer != following.other:
+            return
+        may_be_full = message.what is WaitFor.PLACE and len(member.ctx.membership.members) >= MEMBERS_MAX
+        if member.rank(peer) or may_be_full:
+            if following.turned_away is not message.what and message.what in REASONS:
+                member.out.add(Note("resting", {"reason": REASONS[message.what]}))
+            following.turned_away = message.what
+            self._until = member.ctx.now + message.rest_s
+        else:
+            following.give_up(shuns=True)
 
     def enforce(self) -> None:
         following = self._following

@@ -4,6 +4,7 @@ from p2ptrain.coordination.delivery import ADVICE
 from p2ptrain.protocol.types import PeerId, Seconds, plural, short
 from p2ptrain.strategies.diloco.history.following import Following
 from p2ptrain.strategies.diloco.history.states import State
+from p2ptrain.strategies.diloco.messages import WaitFor
 from p2ptrain.strategies.diloco.rounds import allowance
 from p2ptrain.strategies.diloco.state.health import Health
 from p2ptrain.strategies.diloco.state.member import Member
@@ -46,6 +47,11 @@ RESTS = (
     "this computer's updates do not reach the others in time, so it neither trains nor sends; it tries again "
     "later, and trains whenever it is alone; check `limits.upload`"
 )
+WAITING = {
+    WaitFor.PLACE: "waiting for a place: the swarm is full, and this computer asks again every few minutes",
+    WaitFor.RATION: "waiting for its turn to download the weights: too many downloads have brought no work",
+    WaitFor.SERVER: "waiting for the swarm's weights, which go to its server first",
+}
 LIMITS = "`limits.budget`, `limits.per_day` and `limits.per_month`"
 SPENT = f"this computer has used up its traffic for today, so it adds nothing to the model; see {LIMITS}"
 OUT_OF_REACH = "a member that is away or paused has newer weights, so the work done here may be lost"
@@ -68,6 +74,8 @@ def activity(following: Following) -> str:
         return "downloading the shared weights" if download.is_downloading else "testing the shared weights"
     if member.health is Health.PROBATION:
         return "training apart until its loss is steady"
+    if following.turned_away is not None and not member.ctx.paused:
+        return WAITING[following.turned_away]
     if following.state is State.RESTING:
         return "stopped until its GPU passes a test" if member.fault else "resting"
     if following.state is State.SEEKING and following.election.awaits_first_weights():
@@ -79,8 +87,17 @@ def activity(following: Following) -> str:
     if following.is_outdated:
         return f"catching up with the swarm, at round {round_:,}"
     if following.record is not None or member.has_ended or (member.serves and member.has_weights):
-        return f"round {round_:,}, shared weights {digest.hex()[:8]}" if digest else f"round {round_:,}"
+        weights = f", shared weights {digest.hex()[:8]}" if digest else ""
+        return f"{_crowd(following)}round {round_:,}{weights}"
     return ""
+
+
+def _crowd(following: Following) -> str:
+    member = following.member
+    plan, count = member.ctx.manifest.plan, len(following.record.members) if following.record else 0
+    if plan is None or count <= member.advancing(count):
+        return ""
+    return f"{count} train where {plan.people} were planned, for a better model; "
 
 
 def split(rival: PeerId, following: Following) -> str:
@@ -103,6 +120,8 @@ def is_apart(following: Following) -> bool:
     is_downloading = download is not None and download.is_downloading and not following.refused
     if following.state in (State.RESTING, State.FINISHED) or is_downloading or member.has_ended:
         return False
+    if following.turned_away is not None:
+        return False
     servers = [peer for peer in following.election.servers if member.rank(peer) and member.is_present(peer)]
     if following.record is not None:
         leader = following.leader
@@ -118,6 +137,8 @@ def warnings(following: Following, apart_s: Seconds) -> tuple[str, ...]:
     """
     if following.member.fault:
         return (FAULTY.format(following.member.fault),)
+    if following.turned_away is not None:
+        return ()
     if following.state is State.RESTING:
         if following.member.ctx.paused:
             return ()

@@ -4,12 +4,24 @@ from collections.abc import Sequence
 from statistics import median_high
 from typing import NamedTuple
 
+from p2ptrain.coordination.bookkeeping import remember
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.full_members import full_members
+from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.diloco.history import limits
-from p2ptrain.strategies.diloco.messages import CLAIM_BYTES_MAX, Mean, Record, WorkClaim, held_share
-from p2ptrain.strategies.diloco.state.member import Member
+from p2ptrain.strategies.diloco.messages import (
+    CLAIM_BYTES_MAX,
+    MEMBERS_MAX,
+    Mean,
+    Record,
+    WorkClaim,
+    held_share,
+)
+from p2ptrain.strategies.diloco.state.member import LONG_CYCLES, LONG_MIN_S, Member
+
+SLACK = 1.25
+"""On a checked speed. It changes with a GPU's duty cycle and heat, and checks are minutes apart (guess)."""
 
 
 class Count(NamedTuple):
@@ -28,6 +40,7 @@ class Count(NamedTuple):
 class Tally:
     def __init__(self, member: Member) -> None:
         self._member = member
+        self._allowed: dict[PeerId, TokenBucket] = {}
         self._claims: dict[bytes, dict[PeerId, tuple[int, bytes]]] = {}
 
     def on_claim(self, incoming: PeerMessage, claim: WorkClaim) -> None:
@@ -46,17 +59,33 @@ class Tally:
         claims = self._claims.pop(member.history.digest(opening.round) or b"", {})
         time_s = min(max(limits.unused_s(member), 1e-3), limits.SAVED_MAX_S + opening.wait_s)
         most = time_s * limits.speed_limit(member) * member.fragments
+        believed = {peer: self._believed(peer, claimed, opening) for peer, (claimed, _) in claims.items()}
         counts = {}
         for index, peer in enumerate(opening.members):
-            claimed, _ = claims.get(peer, (0, b""))
-            if count := round(held_share(means, index) * min(claimed, most)):
+            if count := round(held_share(means, index) * min(believed.get(peer, 0), most)):
                 counts[peer] = count
-        effective_members = _effective_members([claims[peer][0] for peer in counts], opening.planned_examples)
+        effective_members = _effective_members([believed[peer] for peer in counts], opening.planned_examples)
         member.book_workers(list(counts))
         own = counts.pop(member.ctx.me, 0)
         return Count(
             tuple(claims[peer][1] for peer in counts), tuple(counts.values()), own, effective_members
         )
+
+    def _believed(self, peer: PeerId, claimed: int, opening: Record) -> int:
+        """Return as much of a claim as there was time for, at the speed that is believed of its member."""
+        member = self._member
+        if not (member.is_visitor(peer) and member.goal_work and limits.planned_speed(member)):
+            return claimed
+        # Each fragment's update claims the same examples once more.
+        per_s = member.fragments * max(limits.planned_speed(member), SLACK * member.checked.speed(peer))
+        # So much can be unsent when a member comes, or when its leader changes.
+        saved_s = LONG_CYCLES * member.fragments * max(opening.round_s, member.round_s) + LONG_MIN_S
+        allowed = self._allowed.get(peer) or TokenBucket(per_s, per_s * saved_s)
+        allowed.per_s, allowed.burst = per_s, per_s * saved_s
+        remember(self._allowed, peer, allowed, 2 * MEMBERS_MAX)
+        believed = min(claimed, int(allowed.available(member.ctx.now)))
+        allowed.take(member.ctx.now, believed)
+        return believed
 
 
 def _effective_members(examples: list[int], planned: int) -> int:

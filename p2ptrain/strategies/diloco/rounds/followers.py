@@ -4,14 +4,13 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Ready, Slice
 from p2ptrain.strategies.diloco.rounds import schedule
 from p2ptrain.strategies.diloco.state.member import Member
-
-FOLLOWERS_MAX = MEMBERS_MAX + 32
-"""Those beyond the members of a round are catching up, or waiting for a place."""
 
 SILENT_ROUNDS = 5
 SILENT_S = 30.0
@@ -57,13 +56,12 @@ class Followers:
         self._behind_since: dict[tuple[PeerId, bool], Seconds] = {}
 
     def on_ready(self, peer: PeerId, ready: Ready, *, is_linked: bool) -> bool:
-        """Record a follower's state. Return False if there is no room for it."""
+        """Record a follower's state. Return False for a server that is not needed."""
         member = self._member
         is_spare = peer not in self._known and member.is_server(peer) and not member.rank(peer)
         if is_spare and len(self.servers()) + member.serves >= SERVERS_MAX:
             return False
-        if peer not in self._known and len(self.audience()) >= FOLLOWERS_MAX:
-            return False
+        ready = replace(ready, step_s=member.believed_step_s(peer, ready.step_s))
         self._known[peer] = Follower(ready, self._ctx.now, is_linked)
         return True
 
@@ -94,6 +92,10 @@ class Followers:
     def current(self) -> list[PeerId]:
         """Return the followers that keep up."""
         return [peer for peer in self.audience() if self._keeps_up(self._known[peer])]
+
+    def trainers(self) -> list[PeerId]:
+        """Return the followers that hold a place, the longest-standing first. Some still catch up."""
+        return [peer for peer in self.audience() if not self._member.is_server(peer)]
 
     def servers(self) -> list[PeerId]:
         return list(filter(self._member.is_server, self.audience()))

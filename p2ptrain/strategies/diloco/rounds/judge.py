@@ -1,7 +1,7 @@
-"""Spot-checks the members whose pieces this one has averaged. The verdicts affect only credit.
+"""Spot-checks the members whose pieces this one has averaged. The verdicts decide credit and speeds.
 
 A step changes all fragments, so the examples of one round show in a member's next piece of each. The judge
-keeps those pieces, and only then draws an example. No message is sent. CREDIT.md has its limits.
+keeps those pieces, and only then draws an example. The member is not told. CREDIT.md has its limits.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,7 +10,7 @@ from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
 
-from p2ptrain.membership.credit.standing import Standing
+from p2ptrain.membership.credit.standing import EXPECTED, Standing
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.inputs import SpotChecked
 from p2ptrain.protocol.manifest import Manifest
@@ -18,7 +18,7 @@ from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Span
 from p2ptrain.protocol.spot_check import Claim, SpotCheck, Vouch, Work
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
-from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record
+from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, CheckedSpeeds, Record, Speed
 from p2ptrain.strategies.diloco.rounds import ranges
 from p2ptrain.strategies.diloco.rounds.ranges import Range, Ranges
 from p2ptrain.strategies.diloco.state.member import Member
@@ -42,6 +42,17 @@ CHECKS_PER_CYCLE = 4
 
 PATIENCE_S: Seconds = 600.0
 """A check is given up if its shards take longer."""
+
+
+AWAY_S: Seconds = 900.0
+"""A member's speed is measured anew after such a gap."""
+
+
+class Sighting(NamedTuple):
+    """When a member's running total of examples was seen."""
+
+    at: Seconds
+    samples: int
 
 
 class Delivery(NamedTuple):
@@ -83,6 +94,9 @@ class Judge:
         self._standings: dict[PeerId, Standing] = {}
         self._checked: dict[PeerId, int] = {}
         self._claimed: dict[PeerId, tuple[int, Ranges]] = {}
+        self._seen: dict[PeerId, tuple[Sighting, Sighting]] = {}
+        self._speeds: dict[PeerId, float] = {}
+        self._leader: PeerId | None = None
         self._case: Case | None = None
         self._checks = self._rounds_left = self._due_samples = 0
         self._due_at: Seconds = 0.0
@@ -101,6 +115,10 @@ class Judge:
             for peer, one in used.items()
             if _is_judge(ctx.me, peer, ring) and _is_possible(one.samples, ctx.manifest)
         }
+        if record.leader != self._leader:
+            self._leader = record.leader
+            self._tell(list(self._speeds))
+        self._time(used)
         claims = self._claims(used)
         self._vouch(claims)
         self._rounds_left -= 1
@@ -112,6 +130,29 @@ class Judge:
             self._case = Case(ctx.rng.getrandbits(62), record.round, {peer: claims[peer] for peer in chosen})
         if self._case is not None:
             self._prepare(self._case, record.round, span, used)
+
+    def _time(self, used: Mapping[PeerId, Delivery]) -> None:
+        """Keep each member's first and last sighting, between which its speed is measured."""
+        for peer, one in used.items():
+            new = Sighting(self._ctx.now, one.samples)
+            first, last = self._seen.get(peer, (new, new))
+            is_steady = new.at - last.at < AWAY_S and new.samples >= last.samples
+            remember(self._seen, peer, (first if is_steady else new, new), 2 * MEMBERS_MAX)
+
+    def _tell(self, peers: Iterable[PeerId]) -> None:
+        speeds = tuple(Speed(peer, self._speeds[peer]) for peer in peers if peer in self._speeds)
+        if speeds and self._leader is not None:
+            self._out.send(self._leader, CheckedSpeeds(speeds))
+
+    def _measure(self, peer: PeerId, score: float) -> None:
+        """Believe the speed of a member that passes, if this very check bears it out."""
+        first, last = self._seen.get(peer, (None, None))
+        if not self._standings[peer].passes:
+            remember(self._speeds, peer, 0.0, MEMBERS_MAX)
+        elif first and last and last.at > first.at and score >= EXPECTED:
+            speed = (last.samples - first.samples) / (last.at - first.at)
+            remember(self._speeds, peer, min(speed, 1e12), MEMBERS_MAX)
+            self._seen[peer] = last, last
 
     def _unclaimed(self, peer: PeerId, one: Delivery) -> int:
         """Return how many of a delivery's last examples nobody has claimed before, and note them.
@@ -184,9 +225,11 @@ class Judge:
         for (peer, (_, count)), score in zip(case.claims.items(), reply.scores, strict=True):
             if score is not None and peer in self._standings:
                 self._standings[peer].judge(score, count)
+                self._measure(peer, score)
                 scores.append(f"{short(peer)} {score:.1f}")
         self._out.add(Note("spot_checked", {"scores": ", ".join(scores)}))
         self._vouch(case.claims)
+        self._tell(case.claims)
         return self._close(case, reply.seconds)
 
     def _close(self, case: Case, seconds: Seconds) -> None:

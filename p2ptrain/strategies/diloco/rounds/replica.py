@@ -124,7 +124,7 @@ class Replica:
         """Make the local weights the shared ones. No record leads there, so others need a snapshot."""
         member = self._member
         digest = member.unique_digest()
-        position = Position(parent.position.round + 1, digest, work, ended)
+        position = Position(parent.position.round + 1, digest, work, ended, parent.position.surplus)
         label = Label(position, parent.terms_with(digest[:8]), member.parameters, member.unix_time)
         effect = OpenShared("", member.fragments, True, label=label.encode(), is_keyframe=not ended)
         self._replace(effect, then)

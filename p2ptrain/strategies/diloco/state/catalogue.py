@@ -54,6 +54,10 @@ class KeptSnapshot(Struct, frozen=True, array_like=True, gc=False):
         return self.offer.position.work
 
     @property
+    def progress(self) -> int:
+        return self.offer.position.progress
+
+    @property
     def size_bytes(self) -> int:
         return sum(one.size_bytes for one in self.offer.parts)
 
@@ -95,6 +99,7 @@ class Rollback(Struct, frozen=True, array_like=True, gc=False):
     by: the member that found the weights spoilt; None if the founder has ordered it.
     work, lost: the examples in the restored weights, and those that were given up.
     first, late: the first position that was given up, and one shortly before the last.
+    surplus: of the restored weights.
     """
 
     at: UnixTime
@@ -103,6 +108,7 @@ class Rollback(Struct, frozen=True, array_like=True, gc=False):
     lost: Natural
     first: Mark = Mark()
     late: Mark = Mark()
+    surplus: Natural = 0
 
     def abandons(self, label: Label) -> bool:
         """Return whether this rollback has given up the weights with that label.

@@ -16,6 +16,7 @@ from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
 from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record, Slice
 from p2ptrain.strategies.diloco.state.ancestry import LONG_AGO, Label
 from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot, to_store
+from p2ptrain.strategies.diloco.state.checked import Checked
 from p2ptrain.strategies.diloco.state.health import NEXT, Health
 from p2ptrain.strategies.diloco.state.history import History
 from p2ptrain.strategies.diloco.state.outbox import Outbox
@@ -275,17 +276,17 @@ class Member:
     @property
     def settled_work(self) -> int:
         """The work of the first snapshot since which the learning rate has not risen; 0 if there is none."""
-        works = (one.work for one in self.catalogue.usable())
-        now = self.label.position.work
-        return min((work for work in works if not has_rate_risen(self.ctx.manifest, work, now)), default=0)
+        manifest, now = self.ctx.manifest, self.label.position.progress
+        settled = (one for one in self.catalogue.usable() if not has_rate_risen(manifest, one.progress, now))
+        return min((one.work for one in settled), default=0)
 
     def better_snapshot(self, loss: float, since: int = 0) -> KeptSnapshot | None:
         """Return the best snapshot with at least that work, if this loss is spoilt beside it."""
         best = self.catalogue.best(max(since, self.settled_work))
-        found = Measured(loss, self.label.position.work)
-        if best is None or best.work > found.work:
+        found = Measured(loss, self.label.position.progress)
+        if best is None or best.work > self.label.position.work:
             return None
-        return best if has_risen(self.ctx.manifest, found, Measured(best.loss, best.work)) else None
+        return best if has_risen(self.ctx.manifest, found, Measured(best.loss, best.progress)) else None
 
     def set_catalogue(self, catalogue: Catalogue, retained: tuple[KeptSnapshot, ...] = ()) -> None:
         board = self.ctx.board
@@ -320,8 +321,22 @@ class Member:
 
     @property
     def goal_work(self) -> int:
-        """The work that reaches a goal in tokens; 0 without one."""
+        """The progress that reaches a goal in tokens; 0 without one."""
         return self.ctx.count.goal * self.work.batch
+
+    @property
+    def least_share(self) -> float:
+        """The share of new work that must count as progress, or the text would be read too often."""
+        dates = self.ctx.manifest.dates
+        tip = self.history.tip
+        left = self.goal_work - tip.progress
+        room = dates.tokens_max / self.ctx.manifest.example_tokens - tip.work if dates else 0.0
+        return left / room if 0 < left < room else 1.0
+
+    def advancing(self, members: int) -> float:
+        """Return how many of so many members bring the end nearer. The others enlarge the batch."""
+        plan = self.ctx.manifest.plan
+        return max(min(members, plan.people if plan else 0), members * self.least_share)
 
     @property
     def has_ended(self) -> bool:
@@ -340,7 +355,7 @@ class Member:
     def is_done(self) -> bool:
         """Whether it is ready for the last cycle."""
         if self.goal_work:
-            return self.history.applied.work + self.local_work >= self.goal_work
+            return self.history.applied.progress + self.local_work >= self.goal_work
         return self.work.is_done
 
     @property
@@ -378,6 +393,21 @@ class Member:
         if peer not in self.ctx.board.brief.trusted:
             return Rank.STRANGER
         return Rank.TRUSTED_SERVER if self.is_server(peer) else Rank.TRUSTED
+
+    def is_visitor(self, peer: PeerId) -> bool:
+        return peer != self.ctx.me and self.ctx.board.brief.is_visitor(peer)
+
+    @cached_property
+    def checked(self) -> Checked:
+        return Checked(self.ctx)
+
+    def believed_step_s(self, peer: PeerId, claimed_s: Seconds) -> Seconds:
+        """Return a member's time for a step. A visitor's is no shorter than was planned or checked."""
+        plan = self.ctx.manifest.plan
+        if plan is None or not claimed_s or not self.is_visitor(peer):
+            return claimed_s
+        speed = self.checked.speed(peer)
+        return max(claimed_s, min(plan.step_s, self.work.batch / speed if speed else math.inf))
 
     def is_present(self, peer: PeerId) -> bool:
         """Return whether another member would answer now."""

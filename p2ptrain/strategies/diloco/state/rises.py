@@ -26,10 +26,10 @@ WARM_UP_SHARE = 0.1
 
 
 class Measured(NamedTuple):
-    """The validation loss of some weights, and their work in examples."""
+    """The validation loss of some weights, and their progress in examples."""
 
     loss: float
-    work: int
+    progress: int
 
 
 def has_risen(manifest: Manifest, found: Measured, good: Measured, share: float = SPOILT) -> bool:
@@ -39,24 +39,24 @@ def has_risen(manifest: Manifest, found: Measured, good: Measured, share: float 
     ruined, and so must one at a higher learning rate than the good weights had.
     """
     is_smooth = manifest.tokens and manifest.has_comparable_losses
-    if is_smooth and not has_rate_risen(manifest, good.work, found.work):
+    if is_smooth and not has_rate_risen(manifest, good.progress, found.progress):
         return not found.loss <= raised(good.loss, share)
     return is_ruined(found.loss, good.loss)
 
 
 def has_common_loss_risen(manifest: Manifest, found: Measured, good: Measured) -> bool:
     """Return whether a loss is spoilt that has risen for every member. Different data do not excuse that."""
-    if manifest.tokens and not has_rate_risen(manifest, good.work, found.work):
+    if manifest.tokens and not has_rate_risen(manifest, good.progress, found.progress):
         return not found.loss <= raised(good.loss, SPOILT)
     return is_ruined(found.loss, good.loss)
 
 
-def has_rate_risen(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
+def has_rate_risen(manifest: Manifest, earlier_progress: int, later_progress: int) -> bool:
     """Return whether the schedule has warmed up since: for a trained model, or in a lengthened run."""
     if not manifest.tokens:
         return False
-    earlier = earlier_work * manifest.example_tokens
-    later = later_work * manifest.example_tokens
+    earlier = earlier_progress * manifest.example_tokens
+    later = later_progress * manifest.example_tokens
     began_trained = manifest.task_config.get("start") or manifest.task_config.get("model")
     if began_trained and earlier < WARM_UP_SHARE * manifest.tokens:
         return True
