@@ -227,3 +227,16 @@ def test_a_founder_that_trains_alone_keeps_snapshots_across_a_restart():
     assert all(
         piece.blob in founder.learner.pieces for one in catalogue(founder).kept for piece in one.offer.parts
     )
+
+
+def test_the_run_goes_on_after_a_rollback_to_weights_without_work():
+    run = small_run([online(members(0, to=1), hours=(0, 1))]).until(0.25)
+    server = engine_of(run.server).member
+    first, *later = server.catalogue.kept
+    first = replace(first, offer=replace(first.offer, position=replace(first.offer.position, work=0)))
+    server.catalogue = replace(server.catalogue, kept=(first, *later))
+    order(run, first)
+    run.until(0.35)
+    assert count(run.server, "rolled_back") == 1
+    assert standing(run.server) > 1000
+    assert len(engine_of(run.server).record.members) == 2

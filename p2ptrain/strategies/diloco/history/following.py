@@ -435,7 +435,8 @@ class Following:
         return Candidacy(
             has_weights=member.has_ended if is_finished else has_weights,
             work=member.history.tip.work if is_finished else member.standing,
-            round=member.history.tip.round,
+            # Or abandoned weights would outrank restored ones that have no work yet.
+            round=0 if member.is_abandoned else member.history.tip.round,
             is_active=self.leader.is_active,
             is_over=is_finished or (member.serves and member.has_ended),
             seniority=self.election.seniority,
