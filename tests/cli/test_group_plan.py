@@ -68,7 +68,7 @@ def test_a_plan_from_days_keeps_its_dates_and_a_goal_in_tokens_has_none(home, tm
     assert home.folder.manifest().dates is None
 
     advice = "advise", "text", "--people", "12"
-    assert "makes a better model by that date" in home.call(*advice).out
+    assert "makes a better model by the same date" in home.call(*advice).out
     assert "more help" not in home.call(*advice, "--tokens", "5B").out
 
 

@@ -55,7 +55,7 @@ async def test_the_largest_frame(swarm, until):
     one.transport.send(two.peer, largest)
     two.transport.send(one.peer, largest)
     await until(lambda: one.events.frames and two.events.frames)
-    with pytest.raises(LocalProtocolError, match="65537 bytes"):
+    with pytest.raises(LocalProtocolError, match="131073 bytes"):
         one.transport.send(two.peer, largest + b"x")
 
 

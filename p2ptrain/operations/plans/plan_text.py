@@ -73,6 +73,8 @@ def founder_lines(
     if task.get("sources"):
         rows.append(("sources", str(task["sources"])))
     rows.append(("length", _length(manifest)))
+    if manifest.dates is not None:
+        rows.append(("more help", _more_help(manifest.dates)))
     if is_group and plan.days:
         rows.append(("text", "each member brings about as much as you; to send them yours, add --share-data"))
         rows.append(
@@ -196,8 +198,6 @@ def _group_rows(manifest: Manifest) -> _Rows:
     rows = [("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day")]
     if plan.people > 1:
         rows += [("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)]
-    if manifest.dates is not None:
-        rows.append(("more help", _more_help(manifest.dates)))
     rows.append(("each member", f"{sends}; receives {human_bytes(group.received)}, with its downloads"))
     if costs.founders_bytes > 0:
         rows.append(("", f"you also send the data once: {human_bytes(costs.founders_bytes)}"))
@@ -227,7 +227,7 @@ def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
 def _more_help(dates: Dates) -> str:
     if dates.tokens_max < 1.25 * dates.tokens:
         return "ends the run sooner, as the text is too short for more tokens"
-    return f"makes a better model by that date, with up to {rounded(dates.tokens_max)} tokens"
+    return f"makes a better model by the same date, with up to {rounded(dates.tokens_max)} tokens"
 
 
 def _text_needed(manifest: Manifest) -> str:
