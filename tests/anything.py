@@ -89,6 +89,8 @@ def edge_of(type_: Any, rng: Random, peers: Sequence[bytes]) -> Any:
             return rng.choice(peers)
         case inspect.BytesType():
             return rng.randbytes(rng.choice((0, 1, min(type_.max_length, 16))))
+        case inspect.EnumType():
+            return rng.choice(list(type_.cls))
         case inspect.BoolType():
             return rng.random() < 0.5
         case inspect.UnionType():
