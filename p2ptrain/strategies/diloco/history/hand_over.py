@@ -51,7 +51,11 @@ class HandOver:
         if self._stage is Stage.SENDING:
             self._contributor.hurry()
             is_ending = member.is_done and member.goal > 0  # the last cycle takes in everything
-            if member.has_ended or (self._contributor.settled >= CYCLES * member.fragments and not is_ending):
+            # In a group, a member without new steps sends nothing, so no further round settles its work.
+            is_in_group = following.record is not None and len(following.record.members) > 1
+            is_settled = self._contributor.settled >= CYCLES * member.fragments
+            is_sent = is_settled or (is_in_group and not member.local_work)
+            if member.has_ended or (is_sent and not is_ending):
                 self._stage = Stage.SERVING
             elif ctx.now - self._in_touch_at > GRACE_S or following.state is State.LOADING:
                 self._stage = Stage.DONE
