@@ -27,7 +27,7 @@ from p2ptrain.planning.group import CYCLES, with_cycles
 from p2ptrain.planning.rounds import sending_s
 from p2ptrain.protocol.effects import Effect, Evaluate
 from p2ptrain.protocol.inputs import Input, TrainerReady
-from p2ptrain.protocol.manifest import Dates, Manifest, Plan
+from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner
 from p2ptrain.trainer.task import find
 
@@ -52,15 +52,9 @@ class Learner(TorchLearner):
 
 
 class LearningRun(Run):
-    """`task` has the completed settings of `text`, and `steps` are each member's.
+    """`task` has the completed settings of `text`, and `steps` are each member's."""
 
-    With `planned`, the run was planned for so many people, and keeps its dates.
-    """
-
-    def __init__(
-        self, task: dict, members: int, steps: int, seed: int, days: int = 14, planned: int = 0
-    ) -> None:
-        self._planned = planned
+    def __init__(self, task: dict, members: int, steps: int, seed: int, days: int = 14) -> None:
         self._task = task
         self._steps = steps
         step_s = days * Settings.hours * schedules.HOUR / SHORTER / steps / TOGETHER_OVERHEAD
@@ -83,19 +77,15 @@ class LearningRun(Run):
 
     def make_manifest(self) -> Manifest:
         settings = self.settings
-        people = self._planned or settings.members
-        tokens = people * self._steps * self._task["batch_size"] * self._task["context"]
+        tokens = settings.members * self._steps * self._task["batch_size"] * self._task["context"]
         plan = Plan(
             parameters=PARAMETERS,
             device="card",
             step_s=settings.step_s[0],
             exchange_s=sending_s(PARAMETERS, UPLINK),
-            people=people,
+            people=settings.members,
             hours=settings.hours / SHORTER,
         )
-        if self._planned:
-            ends = (24 * (settings.days - 1) + settings.hours) * schedules.HOUR / SHORTER
-            plan = replace(plan, dates=Dates(0, round(ends), tokens, round(settings.text * tokens)))
         manifest = Manifest(
             name="days",
             task="text",
@@ -116,8 +106,7 @@ class LearningRun(Run):
 
     @property
     def tokens(self) -> float:
-        steps = self.server.node.view(self.world.now, with_peers=False).swarm_step
-        return self.manifest.step_tokens * (steps + self.server.node.context.board.surplus_steps)
+        return self.manifest.step_tokens * self.server.node.view(self.world.now, with_peers=False).swarm_step
 
     def finish(self) -> LearningRun:
         self.world.run_until(lambda: self.ended_at is not None, max(one.end for one in self.visits))
