@@ -32,8 +32,9 @@ class Places:
         """Return whether a member that reports to this one may follow it, and tell whoever may not."""
         member = self._member
         followers = self._leader.followers
-        is_newcomer = said.is_trying and not (said.work or member.rank(peer))
-        if is_newcomer and (loaded_s := self._server_loads_s()) is not None:
+        loaded_s = self._server_loads_s()
+        # A download that has begun is not broken off, or it would count as wasted.
+        if loaded_s is not None and said.is_trying and not (said.work or said.snapshot or member.rank(peer)):
             self.turn_away(peer, Wait(WaitFor.SERVER, min(1 + loaded_s / 10, ASK_AGAIN_S / 8)))
             return False
         if peer in followers or member.is_server(peer) or member.has_ended:
@@ -54,11 +55,15 @@ class Places:
         """Return how long a trusted server has been catching up with this member; None once it has."""
         member = self._member
         followers = self._leader.followers
+        if member.rank(member.ctx.me) is not Rank.TRUSTED or self._server_came_at == -math.inf:
+            return None
         servers = [followers.said(one) for one in followers.servers() if member.rank(one)]
         has_caught_up = any(
             one.applied >= member.history.tip.round - 1 and not one.is_trying for one in servers
         )
-        if member.rank(member.ctx.me) is not Rank.TRUSTED or not servers or has_caught_up:
+        if has_caught_up:  # it may lag again, and is a source all the same
+            self._server_came_at = -math.inf
+        if not servers:
             return None
         self._server_came_at = min(self._server_came_at, member.ctx.now)
         loaded_s = member.ctx.now - self._server_came_at
