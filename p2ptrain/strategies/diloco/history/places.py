@@ -26,17 +26,20 @@ class Places:
     def __init__(self, member: Member, leader: Leader) -> None:
         self._member = member
         self._leader = leader
-        self._server_came_at: Seconds = math.inf
+        self._held_since: Seconds = math.inf
+        self._has_server_caught_up = False
 
     def admit(self, peer: PeerId, said: Ready) -> bool:
         """Return whether a member that reports to this one may follow it, and tell whoever may not."""
         member = self._member
         followers = self._leader.followers
-        loaded_s = self._server_loads_s()
         # A download that has begun is not broken off, or it would count as wasted.
-        if loaded_s is not None and said.is_trying and not (said.work or said.snapshot or member.rank(peer)):
-            self.turn_away(peer, Wait(WaitFor.SERVER, min(1 + loaded_s / 10, ASK_AGAIN_S / 8)))
-            return False
+        is_newcomer = said.is_trying and not (said.work or said.snapshot or member.rank(peer))
+        if self._is_server_loading() and is_newcomer:
+            self._held_since = min(self._held_since, member.ctx.now)
+            if (held_s := member.ctx.now - self._held_since) < SERVER_FIRST_S:
+                self.turn_away(peer, Wait(WaitFor.SERVER, min(1 + held_s / 10, ASK_AGAIN_S / 8)))
+                return False
         if peer in followers or member.is_server(peer) or member.has_ended:
             return True
         holders = followers.trainers()
@@ -51,20 +54,13 @@ class Places:
         self._leader.collector.on_left(peer)
         self._member.out.send(peer, message)
 
-    def _server_loads_s(self) -> Seconds | None:
-        """Return how long a trusted server has been catching up with this member; None once it has."""
+    def _is_server_loading(self) -> bool:
+        """Return whether a trusted server has yet to catch up with this member for the first time."""
         member = self._member
         followers = self._leader.followers
-        if member.rank(member.ctx.me) is not Rank.TRUSTED or self._server_came_at == -math.inf:
-            return None
+        if member.rank(member.ctx.me) is not Rank.TRUSTED or self._has_server_caught_up:
+            return False
         servers = [followers.said(one) for one in followers.servers() if member.rank(one)]
-        has_caught_up = any(
-            one.applied >= member.history.tip.round - 1 and not one.is_trying for one in servers
-        )
-        if has_caught_up:  # it may lag again, and is a source all the same
-            self._server_came_at = -math.inf
-        if not servers:
-            return None
-        self._server_came_at = min(self._server_came_at, member.ctx.now)
-        loaded_s = member.ctx.now - self._server_came_at
-        return loaded_s if loaded_s < SERVER_FIRST_S else None
+        last = member.history.tip.round
+        self._has_server_caught_up = any(one.applied >= last - 1 and not one.is_trying for one in servers)
+        return bool(servers) and not self._has_server_caught_up
