@@ -120,7 +120,10 @@ class Context:
         self.reports = reports
         self.membership = membership
         self.pacing = Pacing(manifest)
-        self.count = StepCount(me, manifest.swarm_steps, reports, membership)
+        step_s = manifest.plan.step_s if manifest.plan else 0.0
+        self.count = StepCount(
+            me, manifest.swarm_steps, reports, membership, step_s, lambda: self.board.brief
+        )
         self.board = Board()
         self.scores = Scores(me, reports, membership, is_text=manifest.task == "text")
         self.result = Result()

@@ -6,9 +6,13 @@ never counts twice. Members send their tables to each other, which keeps the ste
 Steps are claims, and there is one rule for them: on its own word, no peer counts for more than all the other
 members together. It counts for more only as far as most peers' tables agree. One liar can therefore shorten
 a run by at most half, unless it is the only peer that can be asked. See ENDING.md.
+
+Nobody checks this work, so a visitor's steps also grow no faster than planned. A trusted member's table is
+believed beyond that, and so are the first tables that a member hears, which hold the time before it came.
 """
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Callable, Iterable, Mapping
 from statistics import median_low
 
 import msgspec
@@ -17,8 +21,9 @@ from p2ptrain.membership.membership import Membership
 from p2ptrain.membership.report_store import ReportStore
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
+from p2ptrain.protocol.inputs import Briefed
 from p2ptrain.protocol.messages import TAG_BYTES, Steps
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 TIMER = "count"
 
@@ -31,6 +36,10 @@ SMALL_TABLE = 64
 NEW_S: Seconds = 30.0
 """For this long after its first steps, a member asks only peers with more steps than itself. Otherwise two
 that join together could outvote the founder about what happened before they came (guess)."""
+
+FASTER = 1.1
+UNSEEN_S: Seconds = 120.0
+"""A visitor counts for so many times the planned speed, from this long before it was first heard of."""
 
 DOUBTED = (
     "the goal is reached only on the word of one member, which claims more steps than all others together; "
@@ -49,9 +58,21 @@ class StepCount:
 
     total: the steps that count under the rule. They set the learning rate and end the run.
     claimed: the steps if every member is believed, up to the goal. They are only displayed.
+    step_s: the planned time of a step; 0 without a plan.
     """
 
-    def __init__(self, me: PeerId, goal: int, reports: ReportStore, membership: Membership) -> None:
+    def __init__(
+        self,
+        me: PeerId,
+        goal: int,
+        reports: ReportStore,
+        membership: Membership,
+        step_s: Seconds = 0.0,
+        brief: Callable[[], Briefed] = Briefed,
+    ) -> None:
+        self._step_s, self._brief = step_s, brief
+        self._allowed: dict[bytes, tuple[Seconds, int]] = {}
+        self._first_heard_at = math.inf
         self.goal, self.total, self.claimed = goal, 0, 0
         self._me, self._reports, self._membership = me, reports, membership
         self._table: Table = {}
@@ -73,13 +94,14 @@ class StepCount:
             return []
         if not self._table.get(self._me[:TAG_BYTES]):
             self._new_until = now + NEW_S
-        self._raise({self._me[:TAG_BYTES]: step})
+        self._raise(self._as_planned(now, {self._me[:TAG_BYTES]: step}))
         return self._update(now)
 
     def on_steps(self, now: Seconds, sender: PeerId, message: Steps) -> list[Effect]:
         """Record a peer's table."""
         if not self.goal:
             return []
+        self._first_heard_at = min(self._first_heard_at, now)
         self._heard[sender] = {member: min(steps, self.goal) for member, steps in message.table}
         return self._update(now)
 
@@ -114,8 +136,9 @@ class StepCount:
         peers = [peer for peer in self._membership.audience(now) if self._membership.trusts(peer, now)]
         self._heard = {peer: self._heard[peer] for peer in peers if peer in self._heard}
         claims = self._claims()
-        self._raise(_agreed([self._heard.get(peer, {}) for peer in self._asked(now, peers, claims)]))
-        claims = _merged(claims, self._table)
+        agreed = _agreed([self._heard.get(peer, {}) for peer in self._asked(now, peers, claims)])
+        self._raise(agreed if now < self._first_heard_at + NEW_S else self._as_planned(now, agreed))
+        claims = _merged(self._as_planned(now, claims), self._table)
         everything = sum(claims.values())
         self._raise({member: min(steps, everything - steps) for member, steps in claims.items()})
         self.claimed = min(self.goal, everything)
@@ -130,6 +153,23 @@ class StepCount:
         least = self._table.get(self._me[:TAG_BYTES], 0) if now < self._new_until else 0
         trained = [peer for peer in peers if claims.get(peer[:TAG_BYTES], 0) > least]
         return trained or [peer for peer in self._heard if not trains(peer)]
+
+    def _as_planned(self, now: Seconds, steps: Table) -> Table:
+        """Return these steps, with each visitor's cut to what it had time for."""
+        brief = self._brief()
+        if not (self._step_s and brief.trusted) or brief.is_private:
+            return steps
+        known = {peer[:TAG_BYTES] for peer in (*brief.trusted, *brief.invited)}
+        vouched = [self._heard[peer] for peer in brief.trusted if peer in self._heard]
+        capped = dict(steps)
+        for member in (one for one in steps if one not in known):
+            counted = max([self._table.get(member, 0), *(table.get(member, 0) for table in vouched)])
+            since, before = self._allowed.get(member, (now - UNSEEN_S, counted))
+            most = before + int(FASTER * (now - since) / self._step_s)
+            if member not in self._allowed or counted > most:
+                remember(self._allowed, member, (since, before + max(0, counted - most)), limits.COUNTED_MAX)
+            capped[member] = min(steps[member], max(most, counted))
+        return capped
 
     def _claims(self) -> Table:
         """Return what each member says of itself, in its report or its table."""

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Send, Sign, Train
-from p2ptrain.protocol.inputs import Assigned, Budgeted, Trained
+from p2ptrain.protocol.inputs import Assigned, Briefed, Budgeted, Trained
+from p2ptrain.protocol.manifest import Plan
 from p2ptrain.protocol.messages import Report, Steps
 from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, MessageCodec
 from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, SimSwarm, scenario
@@ -270,3 +271,17 @@ def test_two_laptops_doubt_a_card_but_end_with_its_result():
         assert any("one member" in warning for warning in host.node.warnings())
     finish(them, 4000)
     assert max(them.losses()) < 1.05 * card.learner.score()[0]
+
+
+@pytest.mark.parametrize(("brief", "is_capped"), [({}, True), ({"is_private": True}, False)])
+def test_a_visitor_counts_at_the_planned_speed(brief, is_capped):
+    them = swarm(3, 6000, step_s=1.0, plan=Plan(parameters=10, device="card", step_s=1.0))
+    for host in them.hosts:
+        host.feed(Briefed((them.hosts[0].peer,), **brief))
+    them.world.run(60.0)
+    them.hosts[2].trainer.whole_step_s = 0.5
+    them.world.run(300.0)
+    before = [shown(host) for host in them.hosts]
+    them.world.run(700.0)
+    grown = [shown(host) - at for host, at in zip(them.hosts, before, strict=True)]
+    assert grown == pytest.approx([1240 if is_capped else 1600] * 3, rel=0.07)
