@@ -410,6 +410,21 @@ async def test_a_peer_that_is_turned_away_gets_no_more(store):
             await answer.read()
 
 
+async def test_a_peer_gets_a_large_piece_only_a_few_times(store):
+    blob, _ = store.put(2 * MIB)
+    other, _ = store.put(2 * MIB, seed=2)
+    (store.folder / "pieces").mkdir()
+    (store.folder / blob).rename(store.folder / "pieces" / blob)
+
+    async def status(name):
+        async with store.reader.transport.get(store.source.peer, f"/blob/{name}") as answer:
+            await answer.read()
+            return answer.status
+
+    assert [await status(blob) for _ in range(5)] == [200] * 4 + [429]
+    assert [await status(other) for _ in range(5)] == [200] * 5
+
+
 async def test_ranges(store):
     blob, data = store.put(100)
     for asked, status, length in (

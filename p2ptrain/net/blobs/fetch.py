@@ -73,7 +73,13 @@ TICK_S: Seconds = 0.1
 
 EXTRA = {EXTRA_HEADER: "1"}
 
-REFUSALS = {404: "no longer has these weights", 503: "is busy", 401: TURNED_AWAY, 403: TURNED_AWAY}
+REFUSALS = {
+    404: "no longer has these weights",
+    429: "is busy",
+    503: "is busy",
+    401: TURNED_AWAY,
+    403: TURNED_AWAY,
+}
 
 Lied = Callable[[PeerId, RemoteProtocolError], None]
 

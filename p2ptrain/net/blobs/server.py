@@ -18,6 +18,7 @@ from p2ptrain.net.channel.server import peer_of, request_slot, write_within
 from p2ptrain.net.channel.throttle import GRAIN, SlowStart, Throttle
 from p2ptrain.net.channel.traffic import BandwidthCap
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_digest, remember
 
 WRITE_BYTES = 256 * limits.KIB
@@ -36,6 +37,10 @@ TRANSFERS_PER_PEER_MAX = 4
 PULLS_MAX = 512
 PULLS_PER_PEER_MAX = 8
 """Pieces have slots of their own, whatever the rate: in a round, all members ask at once and none retries."""
+
+REPEATS_MAX = 4
+REPEAT_S: Seconds = 3600.0
+"""A peer gets a large piece so many times, and then once in this time. Or it could evade its ration."""
 
 THROTTLE_GRAIN = GRAIN
 
@@ -120,6 +125,7 @@ class BlobServer:
         self._transfers: Counter[PeerId] = Counter()
         self._pulls: Counter[PeerId] = Counter()
         self._extras: Counter[PeerId] = Counter()
+        self._repeats = Buckets(1 / REPEAT_S, REPEATS_MAX, 16 * PULLS_MAX)
         self._may_send = asyncio.Event()
         self._may_send.set()
 
@@ -185,9 +191,25 @@ class BlobServer:
                 response.headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
                 response.headers[EXTRA_HEADER] = "1"
             response.content_length = stop - start
-            await response.prepare(request)
-            await self._stream(response, file, start, stop, peer)
+            with self._repeat(peer, path, file, start):
+                await response.prepare(request)
+                await self._stream(response, file, start, stop, peer)
             return response
+
+    @contextmanager
+    def _repeat(self, peer: PeerId, path: Path, file: BinaryIO, start: int) -> Iterator[None]:
+        """Refuse a piece that a peer has had too often, or count the share of it that the block reads."""
+        size, clock = os.fstat(file.fileno()).st_size, asyncio.get_running_loop().time
+        if path.parent != self._pieces or size < READ_BYTES:
+            yield
+            return
+        left = self._repeats.of((peer, path.name))
+        if left.available(clock()) < 1:
+            raise web.HTTPTooManyRequests
+        try:
+            yield
+        finally:
+            left.borrow(clock(), max(0, file.tell() - start) / size)
 
     async def _stream(
         self, response: web.StreamResponse, file: BinaryIO, start: int, stop: int, peer: PeerId
