@@ -104,6 +104,8 @@ class Books:
                 shared[at] |= mean
                 if effect.change is LocalChange.SENT:
                     local[at] = local[at] & ~self._sent.get(at, 0) | mean
+                elif effect.change is LocalChange.KEPT:
+                    local[at] |= mean
         for at in self._probes(effect.fragment):
             self._sent.pop(at, None)
             if effect.means and effect.change is LocalChange.DROP:

@@ -11,7 +11,7 @@ from benchmarks.days.books import Books, Marks, Pieces, count
 from benchmarks.days.schedules import Visit
 from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.shared_effects import WHOLE
-from p2ptrain.protocol.spot_check import Claim, SpotCheck
+from p2ptrain.protocol.spot_check import SCORE_MAX, Claim, SpotCheck
 from p2ptrain.protocol.types import OWN, hash_blob
 from p2ptrain.sim.liars import SimSharedWeights
 from p2ptrain.trainer.diloco import rule
@@ -59,6 +59,7 @@ class Model:
     seed: int
     done: int = 0
     is_fragile: bool = False
+    check_score: float = CHECK_SCORE
     issued: int = 0
     blobs: dict[str, Weights] = field(default_factory=dict)
     learners: dict[int, Learner] = field(default_factory=dict)
@@ -79,12 +80,14 @@ class Learner:
     gives_nan: whether its GPU computes NaN for every loss.
     harm: the error in its GPU's steps, as a share of their length.
     tainted: the batches that it has trained while either was so.
+    start, read_to: its first position in the data, and the end of what it has trained on.
     """
 
     poison = None
     lies_as = "both"
     layers = ()
     pipeline_bytes = 0
+    start = 0
     visit: Visit
 
     def __init__(self, model: Model, number: int) -> None:
@@ -106,6 +109,7 @@ class Learner:
         if steps:  # one batch of the books stands for all that the founder has begun with
             model.issued += 1
             self.books.on_trained(1)
+        self.read_to = steps * BATCH
         self._saved = (
             Weights(self._drift * (1 + bool(steps)), self.books.local),
             steps,
@@ -141,7 +145,9 @@ class Learner:
     def perform(self, effect: effects.Effect) -> inputs.Input | None:
         match effect:
             case effects.Train():
-                return self._train(effect.steps, effect.batch or BATCH)
+                trained = self._train(effect.steps, effect.batch or BATCH)
+                self.read_to = max(self.read_to, self.start + effect.skip + self.samples)
+                return trained
             case _ if isinstance(effect, shared_effects.SharedEffect):
                 return self._share(effect)
             case effects.Evaluate():
@@ -149,7 +155,9 @@ class Learner:
                 zeros = (0.0,) * len(losses)
                 return inputs.Evaluated(effect.tag, losses, zeros, zeros, zeros, 2 * BATCH)
             case SpotCheck():
-                return inputs.SpotChecked(effect.tag, tuple(map(self._score, effect.claims)))
+                return inputs.SpotChecked(
+                    effect.tag, tuple(self._score(one, effect) for one in effect.claims)
+                )
             case effects.Combine(terms=[(_, ref)]):
                 self._slots[effect.out] = self._find(ref)
             case effects.Adopt():
@@ -185,12 +193,15 @@ class Learner:
         noise = float(self._rng.normal(0, TRAINING_NOISE / math.sqrt(steps or 1)))
         return inputs.Trained(self.step, self.samples, self._computed(self._training_loss + noise), 0.0)
 
-    def _score(self, claim: Claim) -> float:
-        """Draw a claimed example, and look up whether its member has trained on it and sent that."""
+    def _score(self, claim: Claim, effect: SpotCheck) -> float:
+        """Draw claimed examples, and look up whether their member has trained on them and sent that."""
         author = self._model.learners[claim.slot]
-        drawn = claim.first + self._chance.integers(claim.count)
+        drawn = claim.first + self._chance.integers(claim.count, size=min(claim.count, effect.examples))
         is_sent = any(claim.pieces) and (author.poison is None or author.lies_as == "aggregator")
-        return float(self._chance.normal(CHECK_SCORE * (is_sent and drawn < author.samples)))
+        scores = self._chance.normal(self._model.check_score * is_sent * (drawn < author.read_to))
+        return float(
+            scores.clip(-SCORE_MAX, SCORE_MAX).mean() + self._chance.normal(0, effect.controls**-0.5)
+        )
 
     def _computed(self, loss: float) -> float:
         return math.nan if self.gives_nan else loss

@@ -41,9 +41,10 @@ class Learner(TorchLearner):
     """It makes no spot checks, and a member's own evaluations are short, to save a third of the time."""
 
     visit: schedules.Visit
+    can_check = False
 
     def ready(self) -> TrainerReady:
-        return replace(super().ready(), can_check=False)
+        return replace(super().ready(), can_check=self.can_check)
 
     def perform(self, effect: Effect) -> Input | None:
         if isinstance(effect, Evaluate) and effect.tag != SCORE:
@@ -52,7 +53,13 @@ class Learner(TorchLearner):
 
 
 class LearningRun(Run):
-    """`task` has the completed settings of `text`, and `steps` are each member's."""
+    """`task` has the completed settings of `text`, and `steps` are each member's.
+
+    planned: the people that the plan counts on; 0 for all members.
+    """
+
+    planned = 0
+    learner = Learner
 
     def __init__(self, task: dict, members: int, steps: int, seed: int, days: int = 14) -> None:
         self._task = task
@@ -77,13 +84,14 @@ class LearningRun(Run):
 
     def make_manifest(self) -> Manifest:
         settings = self.settings
-        tokens = settings.members * self._steps * self._task["batch_size"] * self._task["context"]
+        people = self.planned or settings.members
+        tokens = people * self._steps * self._task["batch_size"] * self._task["context"]
         plan = Plan(
             parameters=PARAMETERS,
             device="card",
             step_s=settings.step_s[0],
             exchange_s=sending_s(PARAMETERS, UPLINK),
-            people=settings.members,
+            people=people,
             hours=settings.hours / SHORTER,
         )
         manifest = Manifest(
@@ -100,13 +108,16 @@ class LearningRun(Run):
         return with_cycles(manifest, CYCLES * settings.days // 14)
 
     def make_world(self, members: int) -> Internet:
-        world = world_of(self.settings, self.manifest, members, lambda number: Learner(self.manifest, number))
+        world = world_of(
+            self.settings, self.manifest, members, lambda number: self.learner(self.manifest, number)
+        )
         world.like = PARAMETERS
         return world
 
     @property
     def tokens(self) -> float:
-        return self.manifest.step_tokens * self.server.node.view(self.world.now, with_peers=False).swarm_step
+        steps = self.server.node.view(self.world.now, with_peers=False).swarm_step
+        return self.manifest.step_tokens * (steps + self.server.node.context.board.surplus_steps)
 
     def finish(self) -> LearningRun:
         self.world.run_until(lambda: self.ended_at is not None, max(one.end for one in self.visits))

@@ -76,7 +76,7 @@ def report(run: Training, cheats: list[str]) -> None:
         for peer, _, _, effects in seen:
             for effect in effects:
                 if isinstance(effect, SpotCheck):
-                    costs[peer] += len(effect.claims) + effect.controls
+                    costs[peer] += effect.gradients
                 if isinstance(effect, Note) and effect.event == "spot_checked":
                     for name, score in map(str.split, filter(None, effect.fields["scores"].split(", "))):
                         scores[name].append(float(score))

@@ -64,6 +64,7 @@ class Board:
     kept: how much of its recent work is in the model; None until it has been in enough rounds with others.
 
     is_split: a member in reach trains another history.
+    failing: the members whose updates are left out, because spot checks find them untrained.
     is_apart: its steps are kept out of the rounds.
     awaits_turn: the member takes no steps until members with other data have.
     gpu_fault: why the member has stopped training; usually empty.
@@ -98,6 +99,7 @@ class Board:
 
     # From the strategy: what to tell the user.
     is_split: bool = False
+    failing: tuple[PeerId, ...] = ()
     is_apart: bool = False
     awaits_turn: bool = False
     gpu_fault: str = ""

@@ -29,6 +29,7 @@ class Cause(StrEnum):
     BEHIND = "behind"
     OTHERS = "others"
     SLOW = "slow"
+    UNCHECKED = "unchecked"
 
 
 class Advice(NamedTuple):
@@ -59,6 +60,10 @@ ADVICE = {
     ),
     Cause.SLOW: Advice(
         "its steps are too slow for the rounds", "raise `limits.duty` if you set it, or close other programs"
+    ),
+    Cause.UNCHECKED: Advice(
+        "no member has checked its work yet",
+        "keep p2ptrain running, and if that lasts, run `p2ptrain doctor`",
     ),
     Cause.OTHERS: Advice(
         "other members do not finish their part of the rounds", "see who has trouble in `p2ptrain peers`"

@@ -178,6 +178,8 @@ class Node(StrategyRunner):
         contact, entry = self._membership.contact(peer), self._reports.of(peer)
         record = self._reputation.of(peer)
         error = "" if record.is_banned else self._membership.trouble(peer)
+        if peer in self.context.board.failing:
+            error = error or "fails spot checks, so its updates are left out"
         report = entry.report.message if entry else None
         return PeerView(
             peer=peer_text(peer),

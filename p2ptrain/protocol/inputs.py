@@ -304,7 +304,7 @@ class Checked(Input, frozen=True):
 
 
 class SpotChecked(Input, frozen=True):
-    """A score for each claim: about 0 without training on its examples, and None if those cannot be had.
+    """A mean score for each claim: about 0 without training on its examples, and None if those cannot be had.
 
     seconds: spent on gradients and downloads.
     is_waiting: shards are still downloading, so there are no scores. Repeat the effect later.

@@ -54,6 +54,7 @@ class Aggregate(Effect, frozen=True, omit_defaults=True):
     doubted: the indices of parts that are compared with the others, but left out.
     planned: the examples that the plan expects behind a part; 1 without a plan.
     may_disagree: members' data differ, so no part is left out for its direction.
+    unproven: the indices of parts whose members have no standing. They must agree with the rest.
     """
 
     tag: str
@@ -64,6 +65,7 @@ class Aggregate(Effect, frozen=True, omit_defaults=True):
     doubted: tuple[int, ...] = field(default_factory=lambda: ())
     planned: int = field(default_factory=lambda: 0)
     may_disagree: bool = False
+    unproven: tuple[int, ...] = ()
 
 
 class Screen(Effect, frozen=True):
@@ -84,6 +86,8 @@ class LocalChange(StrEnum):
 
     SENT = "sent"
     """The last `Encode` was for these means, so only the rest is kept."""
+    KEPT = "kept"
+    """The means do not hold it, so what it has beyond them is kept for the next round."""
     DROP = "drop"
     TAKEN = "taken"
     """The local weights took this step before it was undone, so they stay as they are."""

@@ -9,6 +9,12 @@ from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.shared_effects import Span
 from p2ptrain.protocol.types import BlobId, PeerId
 
+VALUES_MAX = 1 << 22
+"""About so many values of an update are compared, which bounds the memory and the time."""
+
+SCORE_MAX = 3.5
+"""No example counts for more, whatever the model."""
+
 
 class Claim(Struct, frozen=True):
     """A member says that its pieces come from training on `count` examples of its order, from `first` on.
@@ -25,7 +31,7 @@ class Claim(Struct, frozen=True):
 
 
 class SpotCheck(Effect, frozen=True):
-    """Compare pieces with the gradient of one claimed example each, and of 3 or more `controls`.
+    """Compare pieces with the gradients of so many `examples` of each claim, and of 3 or more `controls`.
 
     Reply: `SpotChecked`. `slices` holds a fragment and a span each. The same `seed` draws the same examples.
     """
@@ -36,6 +42,11 @@ class SpotCheck(Effect, frozen=True):
     slices: tuple[tuple[int, Span], ...]
     claims: tuple[Claim, ...]
     controls: int
+    examples: int = 1
+
+    @property
+    def gradients(self) -> int:
+        return self.controls + sum(min(one.count, self.examples) for one in self.claims)
 
     def with_slots(self, slot_of: Callable[[PeerId], int | None]) -> SpotCheck:
         return replace(self, claims=tuple(replace(one, slot=slot_of(one.peer)) for one in self.claims))

@@ -170,7 +170,7 @@ class SimTrainer:
         else:
             delay = self._evaluation_s(effect) if type(effect) is Evaluate else 0.0
             if type(effect) is SpotCheck:
-                delay = self.whole_step_s * (len(effect.claims) + effect.controls) / max(1, self._ready.batch)
+                delay = self.whole_step_s * effect.gradients / max(1, self._ready.batch)
             self._mixing_s += delay if delay and is_mixing(effect) else 0.0
             reply = self._learner.perform(effect)
             if type(reply) is Evaluated and reply.examples:

@@ -37,7 +37,7 @@ from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
 from p2ptrain.trainer.training.self_test import prove
-from p2ptrain.trainer.training.spot_check import begin_spot_check
+from p2ptrain.trainer.training.spot_check import spot_check
 from p2ptrain.trainer.training.step_rules import resolve_guide
 from p2ptrain.trainer.training.trainer import StepAbandonedError, Trainer
 from p2ptrain.trainer.training.tuner import Tuner
@@ -329,8 +329,7 @@ class Engine:
         if isinstance(effect, shared_effects.SharedEffect):
             return self.shared.begin(effect)
         if isinstance(effect, SpotCheck):
-            job = begin_spot_check(self._trainer, effect, self.shared.read_piece, self._clock)
-            return lambda: _or_failed(effect, job)
+            return spot_check(self._trainer, effect, self.shared.read_piece, self._clock)
         self.shared.settle(waits=not isinstance(effect, effects.Train | effects.Halt | effects.Drop))
         match effect:
             case effects.Fresh():

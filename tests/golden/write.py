@@ -147,7 +147,9 @@ STRATEGIES: dict[str, dict[str, Message]] = {
             rounds.Position(9, bytes(32), 1280, 0), (rounds.Term(bytes(8), 1, 0),), 160_000, (PIECE,), ()
         ),
         "diloco-wait": rounds.Wait(rounds.WaitFor.PLACE, 120.0),
-        "diloco-checked-speeds": rounds.CheckedSpeeds((rounds.Speed(AUTHOR, 17.5),)),
+        "diloco-spot-verdicts": rounds.SpotVerdicts((rounds.SpotVerdict(AUTHOR, True, True, 17.5),)),
+        "diloco-confirm-request": rounds.ConfirmRequest(4096),
+        "diloco-confirmation": rounds.Confirmation(4096, False),
         "diloco-holders": rounds.Holders(bytes(32), (rounds.Holder(AUTHOR, b"\x05"),)),
         "diloco-referral": rounds.VerifyRequest(AUTHOR),
         "diloco-ruling": rounds.HistoryVerdict(AUTHOR, True, 1280),

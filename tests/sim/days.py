@@ -9,6 +9,7 @@ from benchmarks.days import books
 from benchmarks.days.learner import RUINED_AT
 from benchmarks.days.run import Run, Settings
 from p2ptrain.protocol import effects
+from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco.messages import HistoryVerdict, Objection
 from tests.sim.timetable import FOUNDER, computes_nan
@@ -48,6 +49,12 @@ def make_liar(host):
     return host
 
 
+def send_untrained(host, poison=Poison.MINUS, role="contributor"):
+    """Have a member send something else in place of its updates, and with `both` of its means too."""
+    make_liar(host).learner.poison, host.learner.lies_as = poison, role
+    return host
+
+
 def alter(host, kind, change):
     send = host.world.handlers[effects.Send]
 
@@ -82,6 +89,15 @@ def small_run(visits, **settings):
     return days(visits, parameters=20e6, step_s=(6.0,), **settings)
 
 
+def private(run):
+    """Make it a swarm that was never open to anyone, so that all have standing."""
+    for host in run.world.hosts.values():
+        host.settings[0] = replace(host.settings[0], is_private=True)
+        if host.alive:
+            host.feed(host.settings[0])
+    return run
+
+
 def count(host, event):
     return host.note_counts.get(event, 0)
 
@@ -114,7 +130,7 @@ def spoil(host):
 
 
 def standing(host):
-    return engine_of(host).member.standing
+    return engine_of(host).member.campaign_work
 
 
 def send(host, to, message):

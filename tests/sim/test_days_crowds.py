@@ -11,7 +11,7 @@ from benchmarks.days.schedules import HOUR
 from p2ptrain.planning.group import GroupCosts
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco.history import status
-from p2ptrain.strategies.diloco.messages import CheckedSpeeds, Ready, Speed, Wait, WaitFor, WorkClaim
+from p2ptrain.strategies.diloco.messages import Ready, SpotVerdict, SpotVerdicts, Wait, WaitFor, WorkClaim
 from tests.sim.days import alter, count, days, make_liar, send, view
 from tests.sim.timetable import FOUNDER, members, online
 
@@ -170,7 +170,13 @@ def test_overstated_work_counts_as_planned_even_if_visitors_vouch_for_it():
     liar, friend = run.members[1:]
     alter(liar, WorkClaim, lambda _: {"examples": 2**32})
     for at in range(200, 1400, 60):
-        run.world.after(at - run.world.now, send, friend, run.server, CheckedSpeeds((Speed(liar.peer, 1e9),)))
+        run.world.after(
+            at - run.world.now,
+            send,
+            friend,
+            run.server,
+            SpotVerdicts((SpotVerdict(liar.peer, True, True, 1e9),)),
+        )
     assert counted_share(run, (0.1, 0.35)) < 1.15
 
 

@@ -52,6 +52,8 @@ def draw_lie(rng, run, liar):
         messages.HistoryVerdict(somebody, flags[0], work),
         messages.VerifyRequest(somebody, flags[0]),
         messages.LossRequest(),
+        messages.ConfirmRequest(work),
+        messages.Confirmation(engine_of(run.server).member.confirmed or work, flags[0]),
         messages.Candidacy(True, work, round_, flags[0], flags[1], 0, flags[2]),
         messages.Redirect(somebody),
         messages.Complaint(round_, somebody),

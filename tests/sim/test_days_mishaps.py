@@ -23,6 +23,7 @@ from tests.sim.days import (
     days,
     late_run,
     overlooks_faults,
+    private,
     raise_later_losses,
     raise_loss,
     requests,
@@ -87,7 +88,7 @@ def test_a_member_of_the_rounds_has_had_no_time_for_another_branch_and_nobody_is
     visits = [online(FOUNDER, hours=(0, 0.05)), online(members(1, to=3), hours=(0.01, 0.5))]
     run = late_run(visits).until(0.15)
     liar = run.members[3]
-    claim(liar, round(1.1 * engine_of(liar).member.standing))
+    claim(liar, round(1.1 * engine_of(liar).member.campaign_work))
     run.until(0.4)
     assert sum(count(host, "refused_snapshot") for host in run.members)
     assert all(view(host).swarm_step < 6e9 / 32_768 + 3000 for host in (run.server, *run.members[1:3]))
@@ -294,7 +295,7 @@ def test_a_member_that_comes_to_a_high_loss_is_not_put_on_probation():
         online(1, hours=(0.02, 0.9)),
         online(FOUNDER, hours=(0.6, 0.9)),
     ]
-    run = late_run(visits).until(0.2)
+    run = private(late_run(visits)).until(0.2)  # a visitor's work would be provisional
     raise_loss(run.members[1], 0.032)
     run.finish()
     assert run.server.learner.shared_damage() > 0.025
@@ -434,7 +435,7 @@ def test_without_a_server_the_holder_of_spoilt_weights_finds_that_out_for_itself
 
 def test_a_member_whose_work_does_not_reach_the_server_is_told_within_ten_minutes():
     run = late_run([online(FOUNDER, hours=(0, 0.1)), online(1, hours=(0.15, 0.6))]).until(0.3)
-    claim(run.members[1], round(1.4 * engine_of(run.members[1]).member.standing))
+    claim(run.members[1], round(1.4 * engine_of(run.members[1]).member.campaign_work))
     assert "not reaching the server" in run.until(0.3 + 10 / 60).members[1].node.warnings()[0]
 
 

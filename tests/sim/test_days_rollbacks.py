@@ -192,17 +192,17 @@ def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
     run = days(visits, plan="alone", server=server).until(1.2)
     archiver = run.server or run.members[0]
     early = next(one for one in catalogue(archiver).kept if one.work > 100 * 32)
-    before = engine_of(archiver).member.standing
+    before = engine_of(archiver).member.campaign_work
     order(run, early)
     run.until(1.55)
     assert len({engine_of(host).record.term for host in run.members}) == 1
-    assert early.work < engine_of(archiver).member.standing < early.work + 0.35 * 3 * 2000 * 32
+    assert early.work < engine_of(archiver).member.campaign_work < early.work + 0.35 * 3 * 2000 * 32
     assert [count(host, "found_spoilt") + count(host, "diverged") for host in run.members] == [0, 0, 0]
     given_up = max((one for one in catalogue(archiver).kept if one.is_abandoned), key=lambda one: one.work)
     assert given_up.work >= before
     order(run, given_up)
     run.until(1.85)
-    assert min(engine_of(host).member.standing for host in run.members) > before
+    assert min(engine_of(host).member.campaign_work for host in run.members) > before
     assert count(archiver, "rolled_back") == 2
 
 

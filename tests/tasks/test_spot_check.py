@@ -9,12 +9,14 @@ from msgspec.structs import replace
 
 from p2ptrain.data.batches.datasets import ShardedData
 from p2ptrain.data.storage import supply
+from p2ptrain.membership.credit.passing import EXPECTED
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.shared_effects import WHOLE, Encode, OpenShared
 from p2ptrain.protocol.spot_check import Claim, SpotCheck
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data.assigned import Wanted
+from p2ptrain.trainer.diloco import rule
 from p2ptrain.trainer.diloco.pieces import MemoryPieces
 from p2ptrain.trainer.diloco.weights import SharedWeights
 from p2ptrain.trainer.process import shard_link
@@ -71,6 +73,24 @@ def test_only_the_claimed_examples_score_and_the_judge_trains_on_unchanged(words
     for one in (judge, twin):
         one.perform(Train(2))
     assert torch.equal(weights(judge), weights(twin))
+
+
+def test_many_examples_give_one_mean_and_embeddings_count_for_nothing(words):
+    judge, worker = members(2, **words)
+    honest = claim_of(worker, 1, Train(4, batch=3))
+    spec = worker.trainer.vector.spec
+    update = torch.from_numpy(rule.decode(worker.shared.read_piece(honest.pieces[0]), spec.trainable))
+    tables = [one for one in spec.entries if "embed" in one.name]
+    forged = torch.zeros_like(update)
+    for one in tables:
+        one.view(forged).copy_(one.view(update))
+    piece = worker.shared._pieces.put([rule.encode(forged.numpy())])
+
+    def scores(claim):
+        return judge.perform(replace(check(claim), examples=12, controls=24)).scores[0]
+
+    assert tables
+    assert scores(honest) > 2 * EXPECTED > 2 * abs(scores(replace(honest, pieces=(piece.blob,))))
 
 
 @pytest.mark.parametrize("parts", [1, 3])

@@ -19,6 +19,9 @@ MEMBERS_MAX = 256
 SLICES_MAX = 32
 """More aggregators would add messages and hardly save time."""
 
+TRIALS_PER_SLICE = 16
+"""A lone judge must download the whole update of each member that waits for it."""
+
 CONTRIBUTION_BYTES_MAX = 360
 """An envelope that is padded beyond this is refused, or an aggregator could not forward it."""
 
@@ -139,6 +142,8 @@ class Record(Message, frozen=True):
     planned: the examples that the plan expects behind an update for the round that it opens.
     round_s: the usual time between rounds.
     servers: how many have this history, and download that round's means beside its members.
+    unproven: its members without standing; see `state/standings.py`.
+    waiting, failing: those of them whose updates weigh nothing, and those of these that have failed a check.
     """
 
     carries: ClassVar[type | None] = WorkClaim
@@ -172,6 +177,37 @@ class Record(Message, frozen=True):
     round_s: Duration = 0.0
     servers: Annotated[int, Meta(ge=0, le=MEMBERS_MAX)] = 0
     surplus: Natural = 0
+    unproven: MemberBits = b""
+    waiting: MemberBits = b""
+    failing: MemberBits = b""
+
+    @property
+    def with_standing(self) -> tuple[PeerId, ...]:
+        return self._without(self.unproven)
+
+    @property
+    def weighed(self) -> tuple[PeerId, ...]:
+        """The members whose updates may go into the means."""
+        return self._without(self.waiting)
+
+    @property
+    def on_trial(self) -> list[PeerId]:
+        """The waiting members that send their updates, to have them checked."""
+        return self.named_by(self.waiting)[: TRIALS_PER_SLICE * len(self.slices)]
+
+    def unproven_among(self, peers: Sequence[PeerId]) -> tuple[int, ...]:
+        """Return the indices of those that have no standing, if any of the others has."""
+        unproven = set(self.named_by(self.unproven))
+        found = tuple(at for at, peer in enumerate(peers) if peer in unproven)
+        return found if len(found) < len(peers) else ()
+
+    def named_by(self, bits: bytes) -> list[PeerId]:
+        number = int.from_bytes(bits, "little")
+        return [peer for at, peer in enumerate(self.members) if number >> at & 1] if number else []
+
+    def _without(self, bits: bytes) -> tuple[PeerId, ...]:
+        named = set(self.named_by(bits))
+        return tuple(peer for peer in self.members if peer not in named) if named else self.members
 
     @property
     def leader(self) -> PeerId:
@@ -183,8 +219,10 @@ class Record(Message, frozen=True):
         return max(1, self.planned)
 
     def position(self) -> Position:
-        # Checkpoints hold records from before that last field, and their digests must stay.
-        fields = self if self.surplus else msgspec.structs.astuple(self)[:-1]
+        # Checkpoints hold records from before the last fields, and their digests must stay.
+        fields = msgspec.structs.astuple(self)
+        if not (self.unproven or self.waiting or self.failing):
+            fields = fields[: -3 if self.surplus else -4]
         digest = hashlib.sha256(msgspec.msgpack.encode(fields)).digest()
         return Position(self.round, digest, self.work, self.ended, self.surplus)
 
@@ -267,15 +305,23 @@ class Proof(Message, frozen=True):
     carried: Annotated[tuple[SignedBytes, ...], Meta(max_length=MEMBERS_MAX)]
 
 
-class Speed(Struct, frozen=True, array_like=True, gc=False):
+class SpotVerdict(Struct, frozen=True, array_like=True, gc=False):
+    """What a judge has found of a member.
+
+    is_full: it has passed with updates that are large enough for standing.
+    examples_per_s: its speed, if it has passed.
+    """
+
     peer: PeerName
+    passes: bool
+    is_full: bool
     examples_per_s: Annotated[float, Meta(ge=0, le=1e12)]
 
 
-class CheckedSpeeds(Message, frozen=True):
-    """A judge tells its leader how fast members train whose work passes. One that fails has 0."""
+class SpotVerdicts(Message, frozen=True):
+    """A judge tells its leader its latest verdicts on visitors."""
 
-    speeds: Annotated[tuple[Speed, ...], Meta(max_length=MEMBERS_MAX)]
+    verdicts: Annotated[tuple[SpotVerdict, ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class Complaint(Message, frozen=True):
@@ -331,6 +377,7 @@ class Ready(Message, frozen=True):
     snapshot, parts: the position's digest of a snapshot, and a bit for each part of it that it holds.
     relayed: how many members of its last round it reaches only through a relay.
     kept: it asks for this kept snapshot instead, to compare its own weights with.
+    judges: its spot checks work, so members without standing should wait for them.
     """
 
     round: Natural
@@ -352,6 +399,7 @@ class Ready(Message, frozen=True):
     parts: PartBits
     relayed: Natural = 0
     kept: Digest = b""
+    judges: bool = False
 
 
 class WaitFor(IntEnum):
@@ -360,6 +408,8 @@ class WaitFor(IntEnum):
     """Too many snapshots have brought no work."""
     SERVER = 2
     """That gets the first weights before any newcomer."""
+    JUDGE = 3
+    """The member has failed its spot checks, and nobody is there to check again."""
 
 
 class Wait(Message, frozen=True):
@@ -446,6 +496,19 @@ class LossReport(Message, frozen=True):
 
     snapshot: Digest
     loss: Number
+
+
+class ConfirmRequest(Message, frozen=True):
+    """The archiver asks a member with standing to judge the work beyond this, which is provisional."""
+
+    work: Natural
+
+
+class Confirmation(Message, frozen=True):
+    """The answer to a `ConfirmRequest`: whether the loss is as low as it was with that work."""
+
+    work: Natural
+    is_good: bool
 
 
 def bits_of(indices: list[int]) -> bytes:

@@ -10,6 +10,7 @@ takes them on *probation*, outside the rounds. `state/health.py` has the states.
     a slight rise is all in the shared weights     train on, until it rises further
     the loss falls, or is steady and not spoilt    train on
     it climbs, or only its own weights are spoilt  drop its steps, halve its learning rate, and try again
+    provisional work has raised the loss           refuse that work; see `confirming.py`
     the shared weights are spoilt too              return to the rounds, evaluate them again, and object
 
 A ruined loss needs no probation, nor does one that is spoilt on every member's own data. Failing one blames
@@ -33,6 +34,7 @@ from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.strategies.diloco.alarm import TrainingAlarm, ValidationAlarm
 from p2ptrain.strategies.diloco.backoff import Backoff, Setbacks
+from p2ptrain.strategies.diloco.confirming import Confirming
 from p2ptrain.strategies.diloco.evaluation import Evaluation
 from p2ptrain.strategies.diloco.history.engine import Engine
 from p2ptrain.strategies.diloco.history.losses import Loss, Losses, is_repeated, measure
@@ -42,6 +44,7 @@ from p2ptrain.strategies.diloco.state.rises import (
     DOUBTFUL,
     NOTICEABLE,
     SPOILT,
+    UNCONFIRMED,
     Measured,
     has_common_loss_risen,
     has_risen,
@@ -78,6 +81,7 @@ class Probation:
     had_branch: its local weights had much work of their own then.
     due: the steps after which it next measures.
     start: the local weights' loss when it began, once that has been measured.
+    of_others: the shared weights' loss, if it tests provisional work and not the member's own.
     """
 
     others: dict[PeerId, int]
@@ -86,6 +90,7 @@ class Probation:
     had_branch: bool
     due: int = 0
     start: Loss | None = None
+    of_others: Loss | None = None
 
     @property
     def steps(self) -> int:
@@ -111,6 +116,7 @@ class Recovery:
         self._training_alarm = TrainingAlarm()
         self._alarm = ValidationAlarm(member.ctx.manifest)
         self._backoff = Backoff(own, saved or Setbacks())
+        self._confirming = Confirming(own, rounds)
         self._probation: Probation | None = None
         self._compared = b""
         self._changes = 0
@@ -129,6 +135,10 @@ class Recovery:
     @property
     def is_on_probation(self) -> bool:
         return self._member.health is Health.PROBATION
+
+    @property
+    def holds_the_end(self) -> bool:
+        return self._member.has_ended and not self._member.fault and self._confirming.is_undecided()
 
     # -- events ----------------------------------------------------------------------------------------
 
@@ -176,6 +186,7 @@ class Recovery:
             is_due = self._has_taken(self._probation, self._probation.due)
         else:
             is_due = member.health is Health.CONFIRMING and self._rounds.would_be_heard
+            is_due |= self._confirming.is_asked() and self._rounds.has_newest
         if is_due:
             self._measure()
 
@@ -191,6 +202,7 @@ class Recovery:
         if self._rollbacks != member.catalogue.count and not member.is_abandoned:
             self._rollbacks = member.catalogue.count
             self._alarm = ValidationAlarm(self._ctx.manifest)
+            member.to_confirm = None
 
     def _has_taken(self, probation: Probation, steps: int) -> bool:
         """Return whether a probation has had so many steps, or all that the run had left."""
@@ -278,6 +290,7 @@ class Recovery:
             self._evaluation.forget_best()
             self._measure()
         elif found is None:
+            member.to_confirm = None
             self._return_to_rounds(Health.TRAINING)
         elif not is_repeated(self._ctx.manifest, found.best.validation, best):
             member.stop(MISCOMPUTES)
@@ -285,12 +298,52 @@ class Recovery:
             self._on_retest_passed()
         elif not math.isfinite(found.own.validation):
             self._fail(found)
+        elif self._probation is not None and self._probation.of_others is not None:
+            self._judge_healing(self._probation, self._probation.of_others, found)
         elif self._probation is not None:
             self._judge_probation(self._probation, found)
         elif member.health is Health.CONFIRMING:
             self._confirm(found)
+        elif self._confirming.is_asked() and not self._is_new_and_spoilt(found):
+            self._judge_provisional(found)
         else:
+            member.to_confirm = None  # the archiver asks again
             self._judge_rise(found)
+
+    def _is_new_and_spoilt(self, found: Losses) -> bool:
+        """Return whether a rollback is at hand anyway. That may keep some of the provisional work."""
+        loss = found.own.validation
+        is_spoilt = self._is_spoilt(found.own, found) or self._better_snapshot(loss) is not None
+        return is_spoilt and not self._alarm.has_accepted(self._now(loss), self._own.step)
+
+    def _judge_provisional(self, found: Losses) -> None:
+        """Confirm provisional work, or begin a probation to see whether the rise of its loss heals."""
+        loss = found.shared
+        is_overstated = self._confirming.is_overstated(self._now(loss.validation))
+        if not (is_overstated or self._confirming.has_risen(loss, self._now(loss.validation), found)):
+            self._confirming.answer(is_good=True)
+        elif self._confirming.look_closer():
+            pass
+        elif is_overstated:  # a probation's low rate would lower any loss
+            self._confirming.answer(is_good=False)
+        else:
+            self._member.out.add(Note("probation_began", {"loss": loss.validation}))
+            probation = self._begin_probation(failures=0)
+            probation.of_others = loss
+            probation.due = probation.steps // 4
+
+    def _judge_healing(self, probation: Probation, start: Loss, found: Losses) -> None:
+        """Confirm provisional work once its rise has healed, and refuse it after a whole probation."""
+        loss = found.own
+        has_risen = self._confirming.has_risen(loss, self._now(loss.validation), found)
+        if has_risen and not self._has_taken(probation, probation.steps):
+            probation.due *= 2
+        elif has_risen and loss.validation > raised(start.validation, UNCONFIRMED):  # its own steps do harm
+            self._member.to_confirm = None
+            self._fail(found)
+        else:
+            self._confirming.answer(is_good=not has_risen)
+            self._return_to_rounds(Health.TRAINING)
 
     def _judge_rise(self, found: Losses) -> None:
         """Accept a new rise as overfitting, act on it at once if it is ruinous, or begin a probation."""

@@ -103,6 +103,9 @@ class Run:
         """Take more steps, or end the run."""
         rounds = self.rounds
         self._steps.forecast_end(rounds.last_cycle_s)
+        if self._recovery.holds_the_end:
+            self._recovery.go_on()
+            return rounds.handle(None)
         if self._result.watch_for_end():
             rounds.stop_if_over()  # or the member's remaining steps would become a branch
         if self._steps.are_awaited or self._recovery.is_measuring:

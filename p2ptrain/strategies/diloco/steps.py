@@ -82,5 +82,5 @@ class Steps:
             return math.inf
         left_s = self._own.steps_left(self._ctx, 0) * record.step_s
         if self._ctx.count.goal:  # a goal in tokens is reached by all together
-            return left_s / member.advancing(max(1, len(record.members)))
+            return left_s / member.advancing(max(1, len(record.weighed)))
         return left_s

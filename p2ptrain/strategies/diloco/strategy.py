@@ -35,7 +35,9 @@ MESSAGES = (
     Catalogue,
     DataRead,
     messages.Wait,
-    messages.CheckedSpeeds,
+    messages.SpotVerdicts,
+    messages.ConfirmRequest,
+    messages.Confirmation,
 )
 """A message's place is its kind, which is signed. `WorkClaim` must keep it: checkpoints hold claims."""
 

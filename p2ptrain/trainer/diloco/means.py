@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from inspect import signature
+from itertools import compress
 from typing import NamedTuple
 
 from p2ptrain.protocol.errors import WeightsError
@@ -36,14 +37,21 @@ def mean_of(
     planned: int = 0,
     *,
     may_disagree: bool = False,
+    unproven: Sequence[int] = (),
 ) -> Mean:
-    """Combine (examples, piece) pairs for a slice of `count` values, except those at `doubted`."""
+    """Combine (examples, piece) pairs for a slice of `count` values, except those at `doubted`.
+
+    Those at `unproven` are left out if they go against the others, however many they are.
+    """
     updates = {}
     for at, (_, piece) in enumerate(parts):
         if (update := valid(piece, count)) is not None:
             updates[at] = update
     invalid = tuple(at for at in range(len(parts)) if at not in updates)
     counted = [at for at in updates if at not in doubted]
+    if unproven:
+        agree = rule.agree_with([updates[at] for at in counted], [at not in unproven for at in counted])
+        counted = list(compress(counted, agree))
     if not counted:
         return Mean(None, (), invalid)
     given = [updates[at] for at in counted], [parts[at][0] for at in counted]

@@ -148,6 +148,15 @@ def agreements(updates: Sequence[Values], trusted: Sequence[bool]) -> list[float
     ]
 
 
+def agree_with(updates: Sequence[Values], trusted: Sequence[bool]) -> list[bool]:
+    """Return which updates are trusted, or not clearly short of the usual agreement with those that are."""
+    found = list(zip(agreements(updates, trusted), trusted, strict=True))
+    among_trusted = [score for score, is_trusted in found if is_trusted]
+    usual = median_high(among_trusted) if among_trusted[1:] else max((score for score, _ in found), default=0)
+    least = min(AGREEMENT_MIN * abs(usual), abs(usual) - SIGNIFICANT)
+    return [is_trusted or score >= least for score, is_trusted in found]
+
+
 def _independent_values(updates: Sequence[Values], scales: Sequence[float], total: Values) -> float:
     """Return how many independent values would give the members' cosines the spread that they have here.
 
@@ -174,6 +183,11 @@ def owed(mean: Values, sent: Values, members: int) -> Values:
     Its next update counts once in `members`. Above two, making up for all would disturb its own training.
     """
     return np.float32(min(members, 2)) * (mean - sent)
+
+
+def overtaken(update: Values, mean: Values) -> Values:
+    """Return the part of an update that a mean without it has done too. Sent later, it would overshoot."""
+    return np.float32(min(max(dot(update, mean) / (dot(mean, mean) or 1.0), 0.0), 1.0)) * mean
 
 
 def outer_step(velocity: Values, mean: Values, rate: float, momentum: float) -> Values:

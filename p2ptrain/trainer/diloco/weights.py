@@ -190,7 +190,14 @@ class SharedWeights:
     def _aggregate(self, effect: shared_effects.Aggregate) -> Reply:
         parts = [(examples, self._pieces.read(blob)) for examples, blob in effect.parts]
         count = self._count(effect.fragment, effect.span)
-        mean = means.mean_of(parts, count, effect.doubted, effect.planned, may_disagree=effect.may_disagree)
+        mean = means.mean_of(
+            parts,
+            count,
+            effect.doubted,
+            effect.planned,
+            may_disagree=effect.may_disagree,
+            unproven=effect.unproven,
+        )
         if effect.claimed is not None:
             return Checked(effect.tag, means.encodes(self._pieces.read(effect.claimed), mean.values))
         if mean.values is None:
@@ -239,6 +246,8 @@ class SharedWeights:
                     steps[where] -= update[where]
                     if blob == own_mean and owed is not None and len(owed) == len(steps[where]):
                         steps[where] += owed
+            elif update is not None and effect.change is LocalChange.KEPT:
+                steps -= rule.overtaken(update, means)
             is_kept = effect.change is not LocalChange.DROP
             if effect.change is not LocalChange.TAKEN:
                 self._moves.append((at, steps if is_kept else self._shared[at], is_kept))

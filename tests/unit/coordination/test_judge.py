@@ -4,19 +4,20 @@ from collections import Counter
 from random import Random
 from types import SimpleNamespace
 
-from p2ptrain.protocol.inputs import LearnFailed, SpotChecked, TrainerReady
+from p2ptrain.protocol.inputs import Briefed, LearnFailed, SpotChecked, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WHOLE, Discard
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
 from p2ptrain.sim.host import peer_number
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.strategies.diloco.messages import Slice
-from p2ptrain.strategies.diloco.rounds.judge import JUDGES, SHARE, Delivery, Judge
+from p2ptrain.strategies.diloco.messages import Record, Slice
+from p2ptrain.strategies.diloco.rounds.judge import JUDGES, SHARE, Judge
+from p2ptrain.strategies.diloco.rounds.sightings import Delivery
 from p2ptrain.strategies.diloco.state.member import Member
 
 PEERS = ME, IDLE, *_ = sorted(map(peer_number, range(12)), reverse=True)
-PACE, ROUNDS = 12, 400
+PACE, ROUNDS = 120, 400
 
 
 def scored(effect, _):
@@ -26,24 +27,29 @@ def scored(effect, _):
 def judged(answer=scored, can_check=True, start=0, starts=None, **agreed):
     """Return the examples that passed and the checks that were asked for, in rounds of a second."""
     ctx = SimpleNamespace(me=ME, now=0.0, rng=Random(1), manifest=Manifest(name="j", task="text", **agreed))
+    ctx.paused, ctx.board = False, SimpleNamespace(brief=Briefed())
     ctx.is_available = PEERS.__contains__
     member = Member.of(ctx, Config(fragments=8), TrainerReady(0, 0, 1000, 1000, can_check=can_check))
+    member.work.batch, member.work.step_s = 32, 32 / PACE
     judge, passed, checks, gone = Judge(member), Counter(), [], set()
     for number in range(ROUNDS):
         ctx.now, member.work.samples = float(number), PACE * number
         position = start + PACE * number
         used = {peer: Delivery(Piece(f"{peer.hex()}{number}", 1), 8 * PACE, position) for peer in PEERS}
         if starts:
-            member.pass_examples = 10**6
+            member.pass_examples = 10**7
             stretches = {peer: (starts[peer], starts[peer] + position) for peer in PEERS}
             used = {peer: one._replace(stretch=stretches[peer]) for peer, one in used.items()}
         for one in used.values():
             member.pieces.keep(one.update.blob, member.proof_rounds)
-        record = SimpleNamespace(
-            round=number, leader=PEERS[0], slices=[Slice(peer, 0, WHOLE) for peer in PEERS]
+        slices = tuple(Slice(peer, 0, WHOLE) for peer in PEERS)
+        record = Record(
+            number, b"", (), 1, 0, 0, 0, tuple(PEERS), slices, 0, 10, 0, 0, 0, b"", False, round_s=1
         )
+        judge.on_record(record, has_slice=True)
         judge.on_mean(record, (0, WHOLE), used)
         member.pieces.advance()
+        member.out.deliver(TimerFired("round:judge"))
         while effects := member.out.drain():
             for effect in effects:
                 if isinstance(effect, Vouch):
@@ -59,17 +65,18 @@ def judged(answer=scored, can_check=True, start=0, starts=None, **agreed):
 def test_a_judge_follows_a_few_members_cheaply_and_vouches_for_those_that_pass():
     passed, checks = judged()
     assert passed == dict.fromkeys(PEERS[2 : 1 + JUDGES], PACE * (ROUNDS - 1))
-    assert sum(len(one.claims) + one.controls for one in checks[1:]) <= 1.2 * SHARE * PACE * ROUNDS
+    assert sum(one.gradients for one in checks[1:]) <= 1.2 * SHARE * PACE * ROUNDS
     for check in checks:
-        assert sorted(fragment for fragment, _ in check.slices) == list(range(8))
+        assert len({fragment for fragment, _ in check.slices}) == 4
         claim = check.claims[0]
         assert claim.pieces[0] == f"{claim.peer.hex()}{(claim.first + claim.count) // PACE}"
 
 
-def test_checks_are_rarer_while_every_member_passes():
-    passed, checks = judged(lambda effect, _: SpotChecked(effect.tag, (5.0,) * JUDGES))
+def test_checks_cost_under_a_hundredth_once_every_member_has_a_verdict():
+    passed, checks = judged(lambda effect, _: SpotChecked(effect.tag, (5.0,) * len(effect.claims)))
     assert passed == dict.fromkeys(PEERS[1 : 1 + JUDGES], PACE * (ROUNDS - 1))
-    assert 1 < len(checks) <= len(judged()[1]) / 2
+    late = [one for one in checks if one.claims[0].first > PACE * ROUNDS / 2]
+    assert 0 < sum(one.gradients for one in late) < 0.01 * PACE * ROUNDS / 2
 
 
 def test_pieces_stay_while_shards_download():
@@ -82,7 +89,7 @@ def test_pieces_stay_while_shards_download():
 
 
 def test_a_slow_check_is_rare_and_a_failed_one_passes_nothing():
-    assert len(judged(lambda effect, _: SpotChecked(effect.tag, (0.0,) * JUDGES, 8.0))[1]) == 1
+    assert len(judged(lambda effect, _: SpotChecked(effect.tag, (0.0,) * len(effect.claims), 8.0))[1]) == 1
     assert not judged(lambda effect, _: LearnFailed(effect.tag, "no data"))[0]
 
 
@@ -93,10 +100,10 @@ def test_nothing_is_checked_without_assigned_data_or_beyond_the_goal():
 
 
 def test_members_that_jump_are_checked_where_they_read_and_gain_nothing_from_anothers_examples():
-    starts = {peer: 10_000 * at for at, peer in enumerate(PEERS)}
+    starts = {peer: 100_000 * at for at, peer in enumerate(PEERS)}
     copier, late_copier = PEERS[4:6]
     starts[copier] = starts[PEERS[2]] - 5 * PACE
-    starts[late_copier] = starts[PEERS[2]] + 10**6
+    starts[late_copier] = starts[PEERS[2]] + 10**7
     passed, checks = judged(starts=starts)
     assert passed[PEERS[2]] == passed[PEERS[3]] == PACE * (ROUNDS - 1)
     assert passed[copier] <= 5 * PACE

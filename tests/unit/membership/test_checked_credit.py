@@ -9,8 +9,8 @@ from benchmarks.simulated.credit import codec_of
 from p2ptrain.cli.commands.credit import _show_own
 from p2ptrain.display import formatting
 from p2ptrain.display.svg import badge
+from p2ptrain.membership.credit.passing import EXAMPLES, Passing
 from p2ptrain.membership.credit.records import SIGNATURE_BYTES, TOTAL, CreditStore, Tally
-from p2ptrain.membership.credit.standing import Standing
 from p2ptrain.membership.credit.table import Figures, OwnCredit
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Pull
@@ -19,37 +19,62 @@ from p2ptrain.protocol.spot_check import Vouch, Work
 from p2ptrain.protocol.types import peer_text
 from tests.unit.membership.receipts import BLOB, ME, A, B, C, D, E, F, Swarm, receipt, record, store_of
 
+OWN = 2.5, 80
+
 
 def passed(scores, claims=lambda _: 10):
-    """Return the examples that pass with one check in every 20 rounds."""
-    standing, position, total = Standing(0), 0, 0
+    """Return the examples that pass with one check of four examples in every 20 rounds."""
+    passing, position, total = Passing(0), 0, 0
     for number in range(20 * len(scores)):
         position += claims(number)
-        new = standing.claim(position, 8 * claims(number))
+        passing.claim(position, 8 * claims(number))
         if number % 20 == 10:
-            standing.judge(scores[number // 20], new)
-        total += standing.take_passed()
+            passing.judge(scores[number // 20], 4, 80, OWN)
+        total += passing.take_passed()
     return total
+
+
+def verdicts(mean, *, size=80, own=OWN, count=500):
+    """Return those of as many judges, each on a new member. The controls' noise is in a whole check."""
+    rng, found = Random(1), []
+    for _ in range(count):
+        passing = Passing(0)
+        for _ in range(EXAMPLES):
+            if passing.judge(rng.gauss(mean, 0.65), 4, size, own):
+                break
+        found.append(passing.passes)
+    return found
 
 
 def test_weak_scores_add_up_and_chance_does_not():
     rng = Random(1)
-    honest, idle = ([rng.gauss(mean, 1.2) for _ in range(500)] for mean in (2.4, 0.0))
+    honest, idle = ([rng.gauss(mean, 0.6) for _ in range(500)] for mean in (2.4, 0.0))
     assert passed(honest) > 0.97 * 100_000
-    assert passed(idle) < 0.05 * 100_000
+    assert passed(idle) == 0
+    assert verdicts(1.3).count(True) >= 495
+    assert verdicts(0.0) == [False] * 500
 
 
-def test_one_clear_check_passes_the_work_before_it_and_no_score_buys_much_time():
-    assert passed([50.0]) == 200
-    assert passed([1e9] * 3 + [0.0] * 50) < 200 * 8
+def test_a_large_update_may_score_less_and_gains_nothing_by_it():
+    assert verdicts(0.75, size=320, own=(1.5, 80)).count(True) >= 495
+    assert True not in verdicts(0.0, size=10**6, own=(1.5, 80))
+
+
+def test_nobody_fails_where_the_judge_would():
+    assert verdicts(0.0, own=(0.6, 80), count=20) == verdicts(0.0, own=None, count=20) == [None] * 20
+
+
+def test_a_clear_verdict_passes_the_work_before_it_and_buys_little_time():
+    assert passed([3.5] * 4) == 800
+    assert passed([3.5] * 4 + [0.0] * 50) < 200 * 9
 
 
 def test_claims_between_checks_cannot_be_much_larger():
-    assert passed([9.0] * 5, lambda number: 10 if number % 20 else 10**6) <= 2 * 1000
+    assert passed([3.5] * 5, lambda number: 10 if number % 20 else 10**6) <= 2 * 1000
 
 
 def test_no_position_counts_twice_and_no_gap_counts():
-    standing = Standing(100)
+    standing = Passing(100)
     claims = (130, 80), (110, 80), (130, 80), (150, 80), (900, 80)
     assert [standing.claim(*one) for one in claims] == [30, 0, 0, 20, 80]
 

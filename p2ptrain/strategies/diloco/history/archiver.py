@@ -43,7 +43,6 @@ from p2ptrain.strategies.diloco.state.catalogue import (
     Mark,
     Report,
     Rollback,
-    StoredCatalogue,
 )
 from p2ptrain.strategies.diloco.state.member import Rank
 
@@ -77,7 +76,6 @@ class Archiver:
         self._doubted_at: Seconds = -math.inf
         self._told: dict[PeerId, Seconds] = {}
         self._heard_at: Seconds = -math.inf
-        self._retained = StoredCatalogue.decode(self._ctx.board.catalogue).retained
 
     @property
     def is_archiver(self) -> bool:
@@ -97,7 +95,7 @@ class Archiver:
             return catalogue
         kept = (
             replace(one, is_abandoned=one.is_abandoned or catalogue.abandons(label_of(one.offer)))
-            for one in self._retained
+            for one in self._member.retained
         )
         return replace(catalogue, archiver=self._ctx.me, kept=tuple(kept))
 
@@ -106,8 +104,8 @@ class Archiver:
         catalogue = self._member.catalogue
         if catalogue.archiver == self._ctx.me:
             self._store(replace(catalogue, kept=self._whole(catalogue.kept)))
-        elif self._retained:
-            self._retained = self._whole(self._retained)
+        elif self._member.retained:
+            self._member.retained = self._whole(self._member.retained)
             self._store(catalogue)
 
     def _whole(self, snapshots: tuple[KeptSnapshot, ...]) -> tuple[KeptSnapshot, ...]:
@@ -147,13 +145,14 @@ class Archiver:
     def _store(self, catalogue: Catalogue) -> None:
         is_own = catalogue.archiver == self._ctx.me
         if is_own:
-            self._retained = ()
+            self._member.retained = ()
         elif self._member.catalogue.archiver == self._ctx.me:
-            self._retained = self._member.catalogue.kept
+            self._member.retained = self._member.catalogue.kept
         self._following.snapshots.archive(
-            [one.offer for one in (catalogue.kept if is_own else self._retained)]
+            [one.offer for one in (catalogue.kept if is_own else self._member.retained)]
         )
-        self._member.set_catalogue(catalogue, self._retained)
+        self._member.catalogue = catalogue
+        self._member.store()
 
     def _publish(self, catalogue: Catalogue) -> None:
         self._store(catalogue)
@@ -163,7 +162,8 @@ class Archiver:
 
     def _with(self, catalogue: Catalogue, kept: KeptSnapshot) -> Catalogue:
         room_bytes = wear.SNAPSHOTS_ROOM * self._ctx.board.brief.keep_bytes
-        return catalogue.with_kept(kept, room_bytes, self._member.settled_work)
+        confirmed = -1 if self._member.confirmed is None else self._member.confirmed
+        return catalogue.with_kept(kept, room_bytes, self._member.settled_work, confirmed)
 
     # -- keeping snapshots -----------------------------------------------------------------------------
 
@@ -183,7 +183,7 @@ class Archiver:
         record = following.record
         if record is not None and record.members and not record.final:
             drawn = self._ctx.rng.sample(record.members, len(record.members))
-            self._out.send(max(drawn, key=member.rank), LossRequest())
+            self._out.send(max(drawn, key=member.authority), LossRequest())
             following.leader.wants_keyframe = True
         elif record is None and member.long_work and not self._ctx.board.is_leaving:
             following.loss_reporter.request()
@@ -193,6 +193,11 @@ class Archiver:
             return
         self._asked_at = member.unix_time
         self._is_in_doubt = False
+
+    def keep(self, offer: SnapshotOffer) -> None:
+        """Keep a snapshot whose loss nobody has measured."""
+        if self._catalogue.find(offer.position.digest) is None:
+            self._publish(self._with(self._catalogue, KeptSnapshot(offer, self._member.unix_time)))
 
     def on_loss_report(self, peer: PeerId, message: LossReport) -> None:
         """Hold a member's latest report until the snapshot is written, and the member has a say."""

@@ -89,7 +89,7 @@ class SnapshotDownload:
             member.pieces.keep(piece.blob, member.history.length)
         # With other data or buffers than the swarm's, the local weights may always look better here.
         is_unfair = not (member.ctx.manifest.has_comparable_losses or self._is_wary)
-        is_unfair |= member.has_buffers and (self.evidence is Evidence.TRUSTED or not member.standing)
+        is_unfair |= member.has_buffers and (self.evidence is Evidence.TRUSTED or not member.campaign_work)
         if member.serves or is_unfair or member.is_abandoned:
             self._on_own(None)
         elif member.long_work:  # the shared weights are far behind
@@ -185,7 +185,7 @@ class SnapshotDownload:
     def _on_own(self, reply: Evaluated | None) -> None:
         self._limit = math.inf
         if reply is not None and all(map(math.isfinite, reply.losses)):
-            growth = self.offer.position.work / max(1, self._member.standing)
+            growth = self.offer.position.work / max(1, self._member.campaign_work)
             self._limit = loss_limit(self.evidence, reply.losses, reply.errors[0], growth)
             # Each verdict needs all of the member's weights to agree with it.
             self.own_loss = min(reply.losses) if self.evidence is Evidence.COMPARISON else max(reply.losses)

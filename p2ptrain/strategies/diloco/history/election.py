@@ -177,7 +177,7 @@ class Election:
         """
         member = self._member
         waited_s = self._ctx.now - self._came_at
-        is_new = not (member.standing or member.history.tip.round or member.rank(self._ctx.me))
+        is_new = not (member.campaign_work or member.history.tip.round or member.rank(self._ctx.me))
         if member.serves or not is_new or waited_s > AWAIT_TRUSTED_S:
             return False
         trusted = self._ctx.board.brief.trusted

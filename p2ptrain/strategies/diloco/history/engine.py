@@ -24,6 +24,7 @@ from p2ptrain.strategies.diloco.history.checks import CLOCKS_S
 from p2ptrain.strategies.diloco.history.following import Following
 from p2ptrain.strategies.diloco.history.hand_over import HandOver
 from p2ptrain.strategies.diloco.history.offers import Offers
+from p2ptrain.strategies.diloco.history.provisional import Provisional
 from p2ptrain.strategies.diloco.history.reading import DataRead, Reading, ReadingMemory
 from p2ptrain.strategies.diloco.history.records import Records
 from p2ptrain.strategies.diloco.history.resting import Resting
@@ -93,7 +94,7 @@ class Engine:
             ready,
             serves=serves,
             has_buffers=ready.numbers > ready.parameters and not ctx.count.goal,
-            catalogue=Catalogue.decode(ctx.board.catalogue),
+            stored=ctx.board.catalogue,
         )
         ctx.membership.allow_busy(CONNECTIONS)
         self._ctx = ctx
@@ -105,9 +106,10 @@ class Engine:
         watch = partial(Watch, contributor=self._contributor, auditor=self._auditor, notify=on_applied)
         self.following = Following(member, self._contributor, self._auditor, watch)
         self._audits = Audits(self.following, self._auditor)
-        self._records = Records(self.following, self._take_part)
         self._archiver = Archiver(self.following)
-        self._offers = Offers(self.following, self._archiver, best)
+        self._provisional = Provisional(self.following, self._archiver)
+        self._records = Records(self.following, self._provisional, self._take_part)
+        self._offers = Offers(self.following, self._archiver, self._provisional, best)
         self._answers = Answers(self.following)
         self._hand_over = HandOver(self.following, self._contributor)
         self._rivals = Rivals(member)
@@ -293,10 +295,15 @@ class Engine:
         return self.following.state is State.OPENING
 
     @property
+    def has_newest(self) -> bool:
+        following = self.following
+        return following.state in (State.LEADING, State.FOLLOWING) and not following.is_outdated
+
+    @property
     def would_be_heard(self) -> bool:
         """Whether the member has the newest weights, and a server would count its objection to them."""
         member = self.member
-        if self.following.is_outdated or self.following.state not in (State.LEADING, State.FOLLOWING):
+        if not self.has_newest:
             return False
         return not member.has_trusted_server or (self.record is not None and member.has_say(self._ctx.me))
 
@@ -386,6 +393,7 @@ class Engine:
             self._offers.leave_abandoned()
             following.on_tick()
             self._archiver.on_tick()
+            self._provisional.on_tick()
         if (following.upstream is not None or following.leader.followers.audience()) and not member.long_work:
             member.followed = member.work.samples  # the steps during an election fit into the next update
         self._resting.review()
@@ -400,6 +408,7 @@ class Engine:
         if not status.is_apart(following):
             self._apart_since = self._ctx.now
         record = following.record
+        board.failing = tuple(record.named_by(record.failing)) if record else ()
         company = following.leader.followers.current()
         if record is not None:
             company += [*record.members, record.author, *(member.servers() if record.servers else [])]
@@ -428,6 +437,10 @@ class Engine:
                 self._reading.on_message(peer, message)
             case messages.LossReport():
                 self._archiver.on_loss_report(peer, message)
+            case messages.ConfirmRequest() if self.member.rank(peer) and not self.member.serves:
+                self.member.to_confirm = peer, message.work
+            case messages.Confirmation():
+                self._provisional.on_confirmation(peer, message)
             case _ if following.state in (State.OPENING, State.RESTING):
                 pass
             case messages.Ready() if message.kept:
@@ -459,8 +472,9 @@ class Engine:
                 self._offers.on_unsent(peer)  # a rest would not mend its line
             case messages.Wait():
                 self._resting.on_wait(peer, message)
-            case messages.CheckedSpeeds():
-                self.member.checked.on_speeds(peer, message)
+            case messages.SpotVerdicts() if record := following.record:
+                self.member.standings.on_verdicts(peer, message.verdicts, set(record.members))
+                self.member.store()
             case messages.Holders():
                 self._offers.on_holders(peer, message)
             case messages.VerifyRequest():

@@ -10,6 +10,7 @@ UNTRUSTED.md says what a liar can still gain.
 import math
 from collections.abc import Sequence
 from enum import Enum, auto
+from typing import NamedTuple
 
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -57,6 +58,13 @@ class Evidence(Enum):
     """Its work does not matter. It is taken if the member's own weights are spoilt beside it."""
 
 
+class Votes(NamedTuple):
+    """The voters that have signed for an offer, and those that train with this member."""
+
+    theirs: int
+    ours: int
+
+
 def label_of(offer: SnapshotOffer) -> Label:
     return Label(offer.position, offer.terms, offer.parameters)
 
@@ -81,15 +89,15 @@ def is_possible(member: Member, offer: SnapshotOffer) -> bool:
 
 def witnesses(
     member: Member, sender: PeerId, offer: SnapshotOffer, claims: Sequence[checks.SignedClaim], own: int
-) -> int:
-    """Count the members that have signed for about the work of an offer, and for more than `own`."""
+) -> list[PeerId]:
+    """Return the members that have signed for about the work of an offer, and for more than `own`."""
     ctx = member.ctx
     signers = {sender: None}
     for one in claims:
         is_enough = one.message.work > own and one.message.work >= WITNESSED_SHARE * offer.position.work
         if is_enough and ctx.membership.trusts(one.sender, ctx.now):
             signers[one.sender] = None
-    return len(signers)
+    return list(signers)
 
 
 def needed_s(member: Member, offer: SnapshotOffer, signers: int) -> Seconds:
@@ -111,7 +119,7 @@ def had_time_apart(member: Member, sender: PeerId, offer: SnapshotOffer, signers
 
 def is_near(member: Member, offer: SnapshotOffer) -> bool:
     """Return whether an offer has so little more work that its loss need not show it."""
-    return offer.position.work <= GROWTH_MAX * member.standing
+    return offer.position.work <= GROWTH_MAX * member.campaign_work
 
 
 def use_time(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int) -> None:
@@ -124,30 +132,42 @@ def use_time(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int)
 
 
 def evidence_for(
-    member: Member, sender: PeerId, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
+    member: Member,
+    sender: PeerId,
+    offer: SnapshotOffer,
+    signers: int,
+    company: int,
+    votes: Votes,
+    *,
+    is_at_tip: bool,
 ) -> Evidence:
     """Judge an untrusted member's offer. `company` counts those that have lately been in rounds here.
 
     `is_at_tip` says that the member's history still grows here, so that nobody else can have a descendant.
     """
     had_time = needed_s(member, offer, signers) <= limits.unused_s(member) + limits.SLACK_S
-    if not member.has_weights or (not member.standing and not member.serves):
+    if not member.has_weights or (not member.campaign_work and not member.serves):
         return Evidence.PLAUSIBLE  # there is nothing to lose
     is_timely = had_time_apart(member, sender, offer, signers)
     is_other_branch = is_timely and is_near(member, offer)
     if member.serves:
         return Evidence.PLAUSIBLE if (had_time or is_other_branch) and not company else Evidence.NONE
     is_untrusted = not member.rank(member.ctx.me)
-    if is_untrusted and signers >= max(2, company):
+    if is_untrusted and votes.theirs >= max(2, votes.ours):
         return Evidence.WITNESSED
     is_descendant = label_of(offer).descends_from(member.label) and not is_at_tip
     if had_time and is_descendant and (signers > 1 or not member.has_stake):
         return Evidence.PLAUSIBLE
-    if is_untrusted and company <= 1 and (is_timely or offer.position.work <= 2 * member.standing):
+    if is_untrusted and company <= 1 and (is_timely or offer.position.work <= 2 * member.campaign_work):
         return Evidence.PLAUSIBLE
     if is_other_branch:
         return Evidence.PLAUSIBLE
     return Evidence.TIMELY if is_timely else Evidence.NONE
+
+
+def least_gain(growth: float) -> float:
+    """Return the share by which so many times the work must lower the loss, if nothing else bears it out."""
+    return GAIN_MIN + GAIN_PER_E_FOLD * math.log(max(growth, 1.0))
 
 
 def loss_limit(evidence: Evidence, own: Sequence[float], error: float, growth: float) -> float:
@@ -160,7 +180,7 @@ def loss_limit(evidence: Evidence, own: Sequence[float], error: float, growth: f
         growth: its work, as a multiple of the member's.
     """
     if evidence in (Evidence.NONE, Evidence.TIMELY):
-        gain = GAIN_MIN + GAIN_PER_E_FOLD * math.log(max(growth, 1.0))
+        gain = least_gain(growth)
         if evidence is Evidence.TIMELY:  # or its holders would be too good to be called over
             gain = min(gain, TOLERANCE)
         return min(own) - gain * abs(min(own))

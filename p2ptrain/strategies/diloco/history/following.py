@@ -207,7 +207,7 @@ class Following:
     def upstream_for(self, peer: PeerId, round_: int = 0, work: int = 0) -> Upstream:
         member = self.member
         now = self._ctx.now
-        upstream = Upstream(peer, round_, work, member.standing, now, now)
+        upstream = Upstream(peer, round_, work, member.campaign_work, now, now)
         # Records are not evaluated, so they must not replace weights with much work of their own.
         upstream.wants_snapshot = self.leader.is_active or member.has_stake or not member.has_weights
         upstream.wants_snapshot |= peer == self.lost_track_of or member.is_abandoned
@@ -402,6 +402,8 @@ class Following:
             return False
         if member.serves and member.has_ended and not member.rank(peer):
             return False  # no untrusted member replaces the result
+        if member.rank(self._ctx.me) and member.standings.has_failed(peer):
+            return False
         has_just_objected = self._ctx.now - self._objected_at < OBJECTING_S
         if has_just_objected and member.rank(self._ctx.me) and not member.rank(peer):
             return False
@@ -434,7 +436,7 @@ class Following:
         has_weights = member.has_weights and not self.election.awaits_first_weights()
         return Candidacy(
             has_weights=member.has_ended if is_finished else has_weights,
-            work=member.history.tip.work if is_finished else member.standing,
+            work=member.history.tip.work if is_finished else member.campaign_work,
             # Or abandoned weights would outrank restored ones that have no work yet.
             round=0 if member.is_abandoned else member.history.tip.round,
             is_active=self.leader.is_active,
@@ -476,6 +478,7 @@ class Following:
             parts=parts,
             relayed=sum(peer in members for peer in self._ctx.board.brief.relayed),
             kept=upstream.kept if upstream else b"",
+            judges=member.judges,
         )
 
     def _held_parts(self) -> tuple[bytes, bytes]:

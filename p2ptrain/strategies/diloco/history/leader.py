@@ -8,9 +8,10 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco.history import checks, limits
 from p2ptrain.strategies.diloco.history.ending import Ending, Members
 from p2ptrain.strategies.diloco.history.pace import Pace, pace_of, slice_rates
+from p2ptrain.strategies.diloco.history.seating import Seating
 from p2ptrain.strategies.diloco.history.surplus import Surplus
 from p2ptrain.strategies.diloco.history.tally import Count, Tally
-from p2ptrain.strategies.diloco.messages import EXAMPLES_MAX, WAIT_MAX_S, Mean, Ready, Record
+from p2ptrain.strategies.diloco.messages import EXAMPLES_MAX, WAIT_MAX_S, Mean, Ready, Record, Slice
 from p2ptrain.strategies.diloco.rounds.auditor import Auditor
 from p2ptrain.strategies.diloco.rounds.collector import Collector, OpenRound
 from p2ptrain.strategies.diloco.rounds.followers import Followers
@@ -51,6 +52,7 @@ class Leader:
         self._ready = ready
         self._ending = Ending(member)
         self._surplus = Surplus(member)
+        self._seats = Seating(member)
         self.resign()
 
     def resign(self) -> None:
@@ -101,7 +103,8 @@ class Leader:
         return any(peer not in here and self._ctx.can_take_part(peer) for peer in latest.members)
 
     def _members(self) -> Members:
-        return self.followers.members(self._ready())
+        members = self.followers.members(self._ready())
+        return {} if all(map(self._member.standings.has_failed, members)) else members
 
     # -- the next record -------------------------------------------------------------------------------
 
@@ -114,7 +117,8 @@ class Leader:
             before = None
         means, count = self._close(tip.round + 1 - member.overlap)
 
-        members = self._members()
+        seats = self._seats.of(self._members())
+        members = seats.said
         behind = followers.behind()
         final = self._ending.rounds_so_far(members)
         is_complete = self._ending.is_complete(members, final)
@@ -123,7 +127,7 @@ class Leader:
         hands_over = not is_final and followers.successor() is not None
         opens = members and followers.audience() and not (is_complete or hands_over)
         servers = len(followers.servers()) + member.serves
-        slices = followers.slices(slice_rates(member, members, servers)) if opens else ()
+        slices = followers.slices(slice_rates(member, members, seats.waiting, servers)) if opens else ()
 
         served = min(max(0, behind - followers.is_kept), max(BEHIND_MAX, len(members)))
         pace = pace_of(member, members.values(), servers, served, len(slices))
@@ -147,7 +151,7 @@ class Leader:
             ended=member.goal if has_ended else 0,
             members=tuple(members),
             slices=slices,
-            wait_s=self._wait_s(before, members, pace, is_final=is_final),
+            wait_s=self._wait_s(before, members, self._beside_backlog(pace, slices), is_final=is_final),
             deadline_s=min(pace.deadline_s * self.collector.patience, limits.longest_deadline_s(member)),
             step_s=pace.step_s,
             step=median_low([one.step for one in members.values()] or [0]),
@@ -162,6 +166,9 @@ class Leader:
             planned=min(round(limits.planned_speed(member) * pace.round_s * member.fragments), EXAMPLES_MAX),
             round_s=min(pace.round_s, WAIT_MAX_S),
             servers=followers.keepers,
+            unproven=seats.bits(seats.unproven),
+            waiting=seats.bits(seats.waiting),
+            failing=seats.bits(seats.failing),
             **count._asdict(),
         )
         self._send(record, before, is_final=is_final)
@@ -193,6 +200,14 @@ class Leader:
         if not pace.step_s:
             return member.rule.interval / run_steps
         return min(max(0.0, member.round_s) * member.fragments / pace.step_s / run_steps, 1.0)
+
+    def _beside_backlog(self, pace: Pace, slices: tuple[Slice, ...]) -> Pace:
+        """Keep the slow pace of a few judges until their means are out, though more have slices now."""
+        member = self._member
+        closed = member.history.record(member.history.tip.round + 1 - member.overlap)
+        if closed is None or not closed.waiting or len(closed.slices) >= len(slices):
+            return pace
+        return pace._replace(round_s=max(pace.round_s, closed.round_s))
 
     def _wait_s(self, before: OpenRound | None, members: Members, pace: Pace, *, is_final: bool) -> Seconds:
         """Return the time until the next round begins."""

@@ -11,9 +11,12 @@ from p2ptrain.strategies.diloco.state.member import Member
 
 
 class LossReporter:
+    """last: the digest of the last snapshot that was measured here, and its loss."""
+
     def __init__(self, member: Member) -> None:
         self._member = member
         self._is_requested = False
+        self.last = b"", math.nan
 
     def request(self) -> None:
         """Have the loss of the next keyframe reported."""
@@ -40,4 +43,5 @@ class LossReporter:
 
     def report(self, archiver: PeerId, digest: bytes, loss: float) -> None:
         if math.isfinite(loss) and self._member.rank(archiver):
+            self.last = digest, loss
             self._member.out.send(archiver, LossReport(digest, loss))

@@ -15,6 +15,7 @@ from p2ptrain.strategies.diloco.history.download import Outcome, SnapshotDownloa
 from p2ptrain.strategies.diloco.history.election import SHUN_UNSENT_S
 from p2ptrain.strategies.diloco.history.evidence import (
     Evidence,
+    Votes,
     evidence_for,
     had_time_apart,
     is_near,
@@ -24,6 +25,7 @@ from p2ptrain.strategies.diloco.history.evidence import (
     witnesses,
 )
 from p2ptrain.strategies.diloco.history.following import Following
+from p2ptrain.strategies.diloco.history.provisional import Provisional
 from p2ptrain.strategies.diloco.history.states import State, Upstream
 from p2ptrain.strategies.diloco.messages import (
     HistoryVerdict,
@@ -73,10 +75,17 @@ class Offers:
     is_too_large: a server has turned the model down, because of the founder's limit.
     """
 
-    def __init__(self, following: Following, archiver: Archiver, best: Callable[[], Offer | None]) -> None:
+    def __init__(
+        self,
+        following: Following,
+        archiver: Archiver,
+        provisional: Provisional,
+        best: Callable[[], Offer | None],
+    ) -> None:
         self._best = best
         self._following = following
         self._archiver = archiver
+        self._provisional = provisional
         self._member = following.member
         self._ctx = following.member.ctx
         self._out = following.member.out
@@ -143,14 +152,18 @@ class Offers:
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
         is_older = is_ancestor or offer.position.work < upstream.own_work
         may_be_older = is_overruled or upstream.is_comparison or upstream.is_called or member.is_abandoned
-        undoes_vouched = offer.position.work < member.catalogue.vouched_work <= member.standing
+        undoes_vouched = offer.position.work < member.catalogue.vouched_work <= member.campaign_work
         is_too_old = (is_older and not may_be_older) or (undoes_vouched and not member.rank(upstream.peer))
         if is_too_old or not is_possible(member, offer):
             return following.give_up(shuns=True)
-        signers = witnesses(member, upstream.peer, offer, incoming.carried, upstream.own_work)
-        if upstream.is_called and not is_overruled and signers <= max(1, len(self._company())):
+        signed = witnesses(member, upstream.peer, offer, incoming.carried, upstream.own_work)
+        signers = len(signed)
+        own_side = self._company() or [self._ctx.me]
+        voters = set(member.standings.voters([*signed, *own_side]))
+        votes = Votes(len(voters.intersection(signed)), len(voters.intersection(own_side)))
+        if upstream.is_called and not (is_overruled or votes.theirs > votes.ours):
             return following.give_up(shuns=True)
-        evidence = self._evidence(upstream, offer, signers)
+        evidence = self._evidence(upstream, offer, signers, votes)
         # Only an evaluation could decide, and a server has no trainer for one.
         if evidence is Evidence.NONE and member.serves:
             return self._request_verification(upstream, offer, signers)
@@ -162,7 +175,7 @@ class Offers:
         download = SnapshotDownload(member, self._best, upstream.peer, offer, evidence, then)
         return following.load(upstream, download)
 
-    def _evidence(self, upstream: Upstream, offer: SnapshotOffer, signers: int) -> Evidence:
+    def _evidence(self, upstream: Upstream, offer: SnapshotOffer, signers: int, votes: Votes) -> Evidence:
         """Return why the offer's work is believed. That sets the loss which its snapshot must reach."""
         member = self._member
         verification = self._open_verification()
@@ -187,7 +200,7 @@ class Offers:
         # Had the others of its last round gone on with that peer, they would have signed.
         has_partner = signers == 1 and any(peer not in (self._ctx.me, upstream.peer) for peer in company)
         is_at_tip = self._following.leader.is_active or has_partner
-        return evidence_for(member, upstream.peer, offer, signers, len(company), is_at_tip=is_at_tip)
+        return evidence_for(member, upstream.peer, offer, signers, len(company), votes, is_at_tip=is_at_tip)
 
     def _company(self) -> list[PeerId]:
         """Return the members of the last round here, if that was lately."""
@@ -212,7 +225,7 @@ class Offers:
             return following.give_up()
         # Its rounds have gone on during the download. The next candidacies tell who is ahead now.
         their_work = max(offer.position.work, upstream.work)
-        is_overtaken = following.leader.is_active and member.standing > their_work
+        is_overtaken = following.leader.is_active and member.campaign_work > their_work
         rests_on_work = upstream.evidence is None and not (upstream.is_comparison or upstream.is_called)
         if outcome is Outcome.GOOD and is_overtaken and rests_on_work:
             return following.give_up()
@@ -241,6 +254,7 @@ class Offers:
             return following.turn_down("refused_snapshot", reason)
         following.pass_followers(upstream.peer)
         use_time(member, upstream.peer, offer, signers)
+        self._provisional.on_snapshot(upstream.peer, label_of(offer))
         then = partial(self._on_taken, upstream, offer, self._left_behind(offer))
         return following.open(partial(following.replica.take, offer), then)
 
@@ -307,7 +321,7 @@ class Offers:
         latest = self._following.record
         others = [peer for peer in (latest.members if latest else ()) if peer != upstream.peer]
         if others and self._open_verification() is None:
-            verifier = max(others, key=member.rank)  # or else the most senior
+            verifier = max(others, key=member.authority)  # or else the most senior
             self._verification = Verification(upstream.peer, verifier, offer.position.work, self._ctx.now)
             had_time = had_time_apart(member, upstream.peer, offer, signers)
             is_believed = had_time and is_near(member, offer)

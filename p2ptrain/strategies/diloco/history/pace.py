@@ -66,11 +66,13 @@ def _share(members: int, listeners: int) -> float:
     return (members - 1 + listeners / 2) / max(1, members)
 
 
-def slice_rates(member: Member, members: Members, servers: int) -> dict[PeerId, float]:
+def slice_rates(
+    member: Member, members: Members, waiting: Collection[PeerId], servers: int
+) -> dict[PeerId, float]:
     """Return the members that should get a slice, and the rates by which to divide the fragment."""
     # A slice travels to and from every member. At least half have one, or each would cost too much.
     relayed = median_low(one.relayed for one in members.values())
-    able = {peer: one for peer, one in members.items() if one.relayed <= relayed}
+    able = {peer: one for peer, one in members.items() if one.relayed <= relayed and peer not in waiting}
     size_bytes = schedule.sent_bytes(member.fragment_bytes, len(members) + servers, len(members))
     planned_s = planned_round_s(member, members.values(), servers)
     line = schedule.usual([one.line for one in members.values()]) or USUAL_RATE

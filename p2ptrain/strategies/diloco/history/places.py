@@ -6,6 +6,7 @@ Invariants:
 2. A trusted member always gets one. The last untrusted member to have come makes room.
 3. While a trusted server fetches its first weights, no untrusted newcomer gets one. Its rounds and its
    download would share the uplink on which everybody else depends.
+4. Members that have failed their spot checks get none while they are alone with a server.
 """
 
 import math
@@ -40,6 +41,9 @@ class Places:
             if (held_s := member.ctx.now - self._held_since) < SERVER_FIRST_S:
                 self.turn_away(peer, Wait(WaitFor.SERVER, min(1 + held_s / 10, ASK_AGAIN_S / 8)))
                 return False
+        if self._is_of_no_use(peer):
+            self.turn_away(peer, Wait(WaitFor.JUDGE, ASK_AGAIN_S))
+            return False
         if peer in followers or member.is_server(peer) or member.has_ended:
             return True
         holders = followers.trainers()
@@ -53,6 +57,12 @@ class Places:
     def turn_away(self, peer: PeerId, message: Wait) -> None:
         self._leader.collector.on_left(peer)
         self._member.out.send(peer, message)
+
+    def _is_of_no_use(self, peer: PeerId) -> bool:
+        member = self._member
+        if not (member.serves and member.standings.has_failed(peer)) or member.has_ended:
+            return False
+        return all(map(member.standings.has_failed, self._leader.followers.trainers()))
 
     def _is_server_loading(self) -> bool:
         """Return whether a trusted server has yet to catch up with this member for the first time."""

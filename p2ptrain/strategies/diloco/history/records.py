@@ -6,10 +6,11 @@ from typing import cast
 
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.limits import SIGNATURES_PER_S
-from p2ptrain.protocol.types import remember
+from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco.history import checks, limits
 from p2ptrain.strategies.diloco.history.ending import LONE_CYCLES
 from p2ptrain.strategies.diloco.history.following import RECORDS_AT_ONCE, Following
+from p2ptrain.strategies.diloco.history.provisional import Provisional
 from p2ptrain.strategies.diloco.history.states import State, Upstream
 from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record
 
@@ -17,10 +18,13 @@ from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record
 class Records:
     """Adds records to the history. `take_part` is called with each record whose round is still open."""
 
-    def __init__(self, following: Following, take_part: Callable[[Record], None]) -> None:
+    def __init__(
+        self, following: Following, provisional: Provisional, take_part: Callable[[Record], None]
+    ) -> None:
         self._following = following
         self._member = following.member
         self._ctx = following.member.ctx
+        self._provisional = provisional
         self._take_part = take_part
 
     def on_record(self, incoming: PeerMessage, record: Record) -> None:
@@ -94,22 +98,31 @@ class Records:
         if record.means and not record.final:
             member.effective_members = record.effective_members
         member.history.add(record)
+        held = len(member.standings.held)
+        member.standings.on_record(record)
+        if held != len(member.standings.held):
+            member.store()
+        workers = self._workers(incoming, record)
+        self._provisional.on_record(record, workers, is_current=is_current)
         member.followed = member.work.samples
         member.added_at = self._ctx.now
         for peer in record.members if is_current else ():
             remember(member.together, peer, self._ctx.now, 2 * MEMBERS_MAX)
         if is_current:
-            self._book_workers(incoming, record)
+            self._book_workers(workers, record)
         if len(record.members) > 1:
             self._following.election.seniors = record.members
         if is_current:
             self._take_part(record)
 
-    def _book_workers(self, incoming: PeerMessage, record: Record) -> None:
-        """Book whose work a record counts. A leader's own has no claims, so its tally does that."""
+    def _workers(self, incoming: PeerMessage, record: Record) -> list[PeerId]:
+        """Return whose work a record counts. A leader's own comes without claims, so its tally says that."""
+        if incoming.sender == self._ctx.me:
+            return self._following.leader.tally.workers if record.means else []
         counts = zip(incoming.carried, record.counted, strict=False)
-        workers = [claim.sender for claim, count in counts if count]
-        workers += [record.author] if record.own else []
+        return [claim.sender for claim, count in counts if count] + ([record.author] if record.own else [])
+
+    def _book_workers(self, workers: list[PeerId], record: Record) -> None:
         self._member.book_workers(workers)
         if self._ctx.me in workers and (record.servers or len(record.members) > 1):
             self._ctx.board.delivered_at = self._ctx.now

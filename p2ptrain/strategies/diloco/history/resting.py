@@ -49,8 +49,8 @@ class Resting:
         elif member.serves and member.is_stalled and following.leader.is_active:  # its disk may be full
             self._rest(SERVER_REST_S, "it gets none of the members' work")
             member.empty_rounds = 0
-        is_rationed = following.turned_away is WaitFor.RATION
-        if ctx.now < self._until and not (is_rationed or self._do_others_train()):
+        must_wait = following.turned_away in (WaitFor.RATION, WaitFor.JUDGE)
+        if ctx.now < self._until and not (must_wait or self._do_others_train()):
             self._until = -math.inf
 
     def on_wait(self, peer: PeerId, message: Wait) -> None:

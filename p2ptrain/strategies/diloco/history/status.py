@@ -50,6 +50,7 @@ RESTS = (
 WAITING = {
     WaitFor.PLACE: "waiting for a place: the swarm is full, and this computer asks again every few minutes",
     WaitFor.RATION: "waiting for its turn to download the weights: too many downloads have brought no work",
+    WaitFor.JUDGE: "waiting for a member that can check its work again, which has failed the spot checks",
     WaitFor.SERVER: "waiting for the swarm's weights, which go to its server first",
 }
 LIMITS = "`limits.budget`, `limits.per_day` and `limits.per_month`"
@@ -59,6 +60,12 @@ CANNOT_KNOW = (
     "no server is in reach, so this computer cannot know whether a member that is away has newer weights; "
     "if one has, the work done here may be lost"
 )
+FAILS = (
+    "the work done here is not reaching the model, because spot checks find no training in it; other "
+    "members check again by themselves; if that lasts, run `p2ptrain doctor`"
+)
+OTHERS_FAIL = "spot checks find no training in the updates of {}, which are left out of the model"
+NAMED_MAX = 3
 KEEPS_LITTLE = "only {} % of this computer's work reaches the model, because {}; {}"
 STALLED = "no work is reaching the shared weights; run `p2ptrain doctor` here and on the server"
 TOO_LARGE = "the model is too large to keep here; the founder can raise `p2ptrain swarm succession --keep`"
@@ -88,13 +95,19 @@ def activity(following: Following) -> str:
         return f"catching up with the swarm, at round {round_:,}"
     if following.record is not None or member.has_ended or (member.serves and member.has_weights):
         weights = f", shared weights {digest.hex()[:8]}" if digest else ""
-        return f"{_crowd(following)}round {round_:,}{weights}"
+        return f"{_unchecked(following) or _crowd(following)}round {round_:,}{weights}"
     return ""
+
+
+def _unchecked(following: Following) -> str:
+    record, me = following.record, following.member.ctx.me
+    is_waiting = record is not None and me in record.named_by(record.waiting)
+    return "training; its work counts once a member has checked it; " if is_waiting else ""
 
 
 def _crowd(following: Following) -> str:
     member = following.member
-    plan, count = member.ctx.manifest.plan, len(following.record.members) if following.record else 0
+    plan, count = member.ctx.manifest.plan, len(following.record.weighed) if following.record else 0
     if plan is None or count <= member.advancing(count):
         return ""
     return f"{count} train where {plan.people} were planned, for a better model; "
@@ -146,7 +159,7 @@ def warnings(following: Following, apart_s: Seconds) -> tuple[str, ...]:
             return (ON_PROBATION, *_lowered_rate(following.member))
         return (SPENT if allowance.is_spent(following.member) else RESTS,)
     found = [*_shortage(following), *_recent_rollback(following.member), *_risen_loss(following.member)]
-    found += _lowered_rate(following.member)
+    found += [*_lowered_rate(following.member), *_failing(following.member)]
     if apart_s > APART_S:
         reasons = list(following.refused.values())
         found.insert(0, REFUSES.format(reasons[-1]) if reasons else NOT_TAKEN)
@@ -172,6 +185,17 @@ def _recent_rollback(member: Member) -> list[str]:
     cause = f"because {short(last.by)} found it spoilt" if last.by else "by the founder"
     steps = plural(last.lost // member.work.batch, "step")
     return [f"the model was rolled back by {steps} {cause}; see `p2ptrain swarm snapshots`"]
+
+
+def _failing(member: Member) -> list[str]:
+    """Warn a member that fails, and those who can remove one."""
+    failing, me = member.ctx.board.failing, member.ctx.me
+    if me in failing:
+        return [FAILS]
+    if not (failing and member.rank(me)):
+        return []
+    more = f" and {len(failing) - NAMED_MAX} more" if len(failing) > NAMED_MAX else ""
+    return [OTHERS_FAIL.format(", ".join(map(short, failing[:NAMED_MAX])) + more)]
 
 
 def _lowered_rate(member: Member) -> list[str]:

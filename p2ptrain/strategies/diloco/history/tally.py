@@ -18,7 +18,8 @@ from p2ptrain.strategies.diloco.messages import (
     WorkClaim,
     held_share,
 )
-from p2ptrain.strategies.diloco.state.member import LONG_CYCLES, LONG_MIN_S, Member
+from p2ptrain.strategies.diloco.state.member import LONG_MIN_S, Member
+from p2ptrain.strategies.diloco.state.standings import WAIT_CYCLES
 
 SLACK = 1.25
 """On a checked speed. It changes with a GPU's duty cycle and heat, and checks are minutes apart (guess)."""
@@ -38,8 +39,12 @@ class Count(NamedTuple):
 
 
 class Tally:
+    """workers: the members whose work the last `count` has found."""
+
     def __init__(self, member: Member) -> None:
         self._member = member
+        self.workers: list[PeerId] = []
+        self._waited: dict[int, dict[PeerId, int]] = {}
         self._allowed: dict[PeerId, TokenBucket] = {}
         self._claims: dict[bytes, dict[PeerId, tuple[int, bytes]]] = {}
 
@@ -59,13 +64,23 @@ class Tally:
         claims = self._claims.pop(member.history.digest(opening.round) or b"", {})
         time_s = min(max(limits.unused_s(member), 1e-3), limits.SAVED_MAX_S + opening.wait_s)
         most = time_s * limits.speed_limit(member) * member.fragments
-        believed = {peer: self._believed(peer, claimed, opening) for peer, (claimed, _) in claims.items()}
+        believed = {
+            peer: self._believed(peer, claims[peer][0], opening) for peer in opening.weighed if peer in claims
+        }
         counts = {}
         for index, peer in enumerate(opening.members):
             if count := round(held_share(means, index) * min(believed.get(peer, 0), most)):
                 counts[peer] = count
-        effective_members = _effective_members([believed[peer] for peer in counts], opening.planned_examples)
-        member.book_workers(list(counts))
+        # Work that has waited is of earlier cycles, and removes no noise from this one.
+        fragment = opening.round % member.fragments
+        waited = self._waited.get(fragment, {})
+        self._waited[fragment] = {peer: claims[peer][0] for peer in claims.keys() - believed.keys()}
+        new = [
+            max(believed[peer] - waited.get(peer, 0), believed[peer] // (WAIT_CYCLES + 1), 1)
+            for peer in counts
+        ]
+        effective_members = _effective_members(new, opening.planned_examples)
+        self.workers = list(counts)
         own = counts.pop(member.ctx.me, 0)
         return Count(
             tuple(claims[peer][1] for peer in counts), tuple(counts.values()), own, effective_members
@@ -77,9 +92,9 @@ class Tally:
         if not (member.is_visitor(peer) and member.goal_work and limits.planned_speed(member)):
             return claimed
         # Each fragment's update claims the same examples once more.
-        per_s = member.fragments * max(limits.planned_speed(member), SLACK * member.checked.speed(peer))
-        # So much can be unsent when a member comes, or when its leader changes.
-        saved_s = LONG_CYCLES * member.fragments * max(opening.round_s, member.round_s) + LONG_MIN_S
+        per_s = member.fragments * max(limits.planned_speed(member), SLACK * member.standings.speed(peer))
+        # So much can be unsent when a member has waited for its standing, or when its leader changes.
+        saved_s = (WAIT_CYCLES + 1) * member.fragments * max(opening.round_s, member.round_s) + LONG_MIN_S
         allowed = self._allowed.get(peer) or TokenBucket(per_s, per_s * saved_s)
         allowed.per_s, allowed.burst = per_s, per_s * saved_s
         remember(self._allowed, peer, allowed, 2 * MEMBERS_MAX)

@@ -9,7 +9,10 @@ OBJECTION_S: Seconds = 900.0
 
 
 class Vote:
-    """A vote on a rollback, among the members that are online and have work in recent rounds."""
+    """A vote on a rollback, among the members that are online and have work in recent rounds.
+
+    If any of them has standing, only those vote.
+    """
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -22,7 +25,7 @@ class Vote:
         """
         member = self._member
         now = member.ctx.now
-        voters = list(filter(member.has_worked_lately, member.present()))
+        voters = member.standings.voters(list(filter(member.has_worked_lately, member.present())))
         if objector not in voters:
             return False
         remember(self._objected_at, objector, now, MEMBERS_MAX)

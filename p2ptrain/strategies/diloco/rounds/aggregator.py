@@ -23,9 +23,10 @@ from p2ptrain.strategies.diloco.messages import (
     bits_of,
 )
 from p2ptrain.strategies.diloco.rounds.agreement import Agreement
-from p2ptrain.strategies.diloco.rounds.judge import Delivery, Judge
+from p2ptrain.strategies.diloco.rounds.judge import Judge
 from p2ptrain.strategies.diloco.rounds.ranges import Range
 from p2ptrain.strategies.diloco.rounds.schedule import cut_off_s
+from p2ptrain.strategies.diloco.rounds.sightings import Delivery
 from p2ptrain.strategies.diloco.state.member import Member
 
 
@@ -60,7 +61,7 @@ _PENDING = (UpdateState.AWAITED, UpdateState.DOWNLOADING)
 class Duty:
     """One round's slice.
 
-    updates: one for each member of the round.
+    updates: one for each member of the round that sends any.
     has_quorum: whether so many have arrived that the deadline was brought forward.
     """
 
@@ -99,11 +100,12 @@ class Aggregator:
                 if peer not in record.members:
                     self._give_up(duty, peer)
         index = next((at for at, one in enumerate(record.slices) if one.aggregator == ctx.me), None)
+        self._judge.on_record(record, has_slice=index is not None)
         if index is None:
             self._early = {key: one for key, one in early.items() if key[1] > record.round}
             return
-        updates = dict.fromkeys(record.members, UpdateState.ABSENT)
-        for peer in filter(ctx.is_available, record.members):
+        updates = dict.fromkeys((*record.weighed, *record.on_trial), UpdateState.ABSENT)
+        for peer in filter(ctx.is_available, updates):
             updates[peer] = UpdateState.AWAITED
         duty = Duty(record, self._member.history.tip.digest, index, ctx.now + record.wait_s, updates)
         self._duties[record.round] = duty
@@ -167,7 +169,7 @@ class Aggregator:
         self._close_if_due(duty)
 
     def _close_if_due(self, duty: Duty) -> None:
-        others = len(duty.record.members) - 1
+        others = len(duty.updates) - 1
         arrived = len(duty.parts) - (self._ctx.me in duty.parts)
         if not duty.pending:
             self._close(duty)
@@ -186,9 +188,10 @@ class Aggregator:
             return
         record = self._duties.pop(duty.record.round).record
         # In the order of the record, so that an auditor who recomputes the mean gets the same bits.
-        senders = [peer for peer in record.members if peer in duty.parts]
+        senders = [peer for peer in record.weighed if peer in duty.parts]
         parts = tuple((duty.parts[peer].examples, duty.parts[peer].update.blob) for peer in senders)
-        doubted = tuple(map(senders.index, self._agreement.doubted(senders)))
+        voters = [peer for peer in record.with_standing if peer in senders]
+        doubted = tuple(map(senders.index, self._agreement.doubted(voters or senders)))
         fragment = record.round % self._member.fragments
         span = record.slices[duty.index].span
         effect = Aggregate(
@@ -199,6 +202,7 @@ class Aggregator:
             doubted=doubted,
             planned=record.planned_examples,
             may_disagree=self._ctx.manifest.learns_from_all,
+            unproven=record.unproven_among(senders),
         )
         self._out.ask(effect, Encoded, partial(self._on_aggregated, duty, senders, doubted))
 
@@ -223,11 +227,11 @@ class Aggregator:
         carried = tuple(part.raw for peer, part in counted.items() if peer != me)
         proof = Proof(record.round, mean, own.update if own else None, own.examples if own else 0, carried)
         remember(self._proofs, record.round, proof, member.proof_rounds)
-        delivered = {senders[at]: duty.parts[senders[at]].delivery for at in used}
-        self._judge.on_mean(record, record.slices[duty.index].span, delivered)
+        arrived = {peer: part.delivery for peer, part in duty.parts.items()}
+        self._judge.on_mean(record, record.slices[duty.index].span, arrived)
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
-        late = sum(one is UpdateState.DOWNLOADING for one in duty.updates.values())
+        late = sum(duty.updates[peer] is UpdateState.DOWNLOADING for peer in record.weighed)
         answer = Aggregated(record.round, mean, holds, examples, late)
         # A new leader asks for it again if this one is lost.
         remember(self._told, duty.digest, answer, member.proof_rounds)

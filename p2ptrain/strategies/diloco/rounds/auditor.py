@@ -42,6 +42,7 @@ class Audit:
     waiting: list[Callable[[Verdict], None]]
     asks: int = 0
     parts: list[tuple[int, Piece]] = field(default_factory=list)
+    unproven: tuple[int, ...] = ()
     missing: int = 0
 
 
@@ -92,9 +93,9 @@ class Auditor:
         """
         opening = self._member.history.record(round_)
         me = self._ctx.me
-        if opening is None or me not in opening.members or self._ctx.manifest.learns_from_all:
+        if opening is None or me not in opening.weighed or self._ctx.manifest.learns_from_all:
             return 0.0
-        members = len(opening.members)
+        members = len(opening.weighed)
         held = int.from_bytes(mean.holds).bit_count()
         if not has_bit(mean.holds, opening.members.index(me)) and 2 * held > members:
             return 0.0
@@ -147,7 +148,7 @@ class Auditor:
             # Otherwise an aggregator could prove a mean with updates from another round or slice.
             if (one.digest, one.index) == (audit.digest, index):
                 given.setdefault(signed.sender, (one.examples, one.update))
-        found = [(peer, *given.get(peer, (0, None))) for peer in opening.members]
+        found = [(peer, *given.get(peer, (0, None))) for peer in opening.weighed]
         parts = [(peer, max(1, examples), update) for peer, examples, update in found if update is not None]
         # A mean other than the aggregator's own may be the leader's lie, so nobody is accused.
         if proof.result != audit.mean.piece or not parts:
@@ -155,6 +156,7 @@ class Auditor:
         if not all(member.fits(update, audit.mean.slice) for *_, update in parts):
             return self._end(audit, Verdict.UNPROVEN)
         audit.parts = [(examples, update) for _, examples, update in parts]
+        audit.unproven = opening.unproven_among([peer for peer, *_ in parts])
         audit.missing = len(parts)
         timeout_s = 4 * opening.deadline_s + 1
         then = partial(self._on_pulled, audit)
@@ -177,6 +179,7 @@ class Auditor:
                 mean.piece.blob,
                 planned=audit.opening.planned_examples,
                 may_disagree=self._ctx.manifest.learns_from_all,
+                unproven=audit.unproven,
             )
             self._out.ask(effect, Checked, partial(self._on_recomputed, audit))
 
@@ -190,7 +193,7 @@ class Auditor:
             )
             return self._end(audit, Verdict.WRONG)
         # A correct mean of a few accomplices proves nothing.
-        has_majority = 2 * len(audit.parts) >= len(audit.opening.members)
+        has_majority = 2 * len(audit.parts) >= len(audit.opening.weighed)
         return self._end(audit, Verdict.RIGHT if reply and has_majority else Verdict.UNPROVEN)
 
     def _end(self, audit: Audit, verdict: Verdict) -> None:

@@ -153,7 +153,7 @@ class Collector:
         if slice_ is None or open_.pending[slice_] is MeanState.TESTING:
             return None
         open_.pending[slice_] = MeanState.TESTING
-        if 2 * message.late >= len(open_.record.members):
+        if 2 * message.late >= len(open_.record.weighed):
             open_.late += 1
         if message.result is None or not member.fits(message.result, slice_):
             return self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)

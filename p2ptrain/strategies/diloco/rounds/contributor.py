@@ -1,7 +1,7 @@
 """Sends a member's update as far as its uplink delivers it in time, and books what has become of it."""
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +25,7 @@ from p2ptrain.strategies.diloco.messages import (
 from p2ptrain.strategies.diloco.rounds import allowance
 from p2ptrain.strategies.diloco.rounds.ranges import Range
 from p2ptrain.strategies.diloco.state.member import Member
+from p2ptrain.strategies.diloco.state.standings import WAIT_CYCLES
 
 REVIEW_ROUNDS = 16
 """A member looks at what has arrived after this many rounds with others."""
@@ -78,6 +79,7 @@ class Contributor:
         self._line_free_at: Seconds = 0.0
         self._samples_at: dict[int, int] = {}
         self._left_out = 0
+        self._waits: Counter[int] = Counter()
         self.delivery = Delivery()
         self.forget_delivery()
 
@@ -175,7 +177,8 @@ class Contributor:
             member.pieces.keep(piece.blob, member.proof_rounds)
         # Without new examples, an update is only what 2 bits have left over. It would dilute the others'.
         has_news = examples > 0 or len(record.members) == 1
-        sends = has_news and not allowance.is_spent(member)
+        is_heard = self._ctx.me in record.weighed or self._ctx.me in record.on_trial
+        sends = has_news and is_heard and not allowance.is_spent(member)
         sent = self._affordable(record, pieces if sends else {})
 
         claim = WorkClaim(record.round, digest, record.work, examples)
@@ -226,7 +229,21 @@ class Contributor:
 
     # -- the books -------------------------------------------------------------------------------------
 
-    def on_closed(self, record: Record) -> None:
+    def keeps(self, closing: Record) -> bool:
+        """Return whether this member's update stays for the next cycle: it has never been in a mean yet."""
+        member, me = self._member, self._ctx.me
+        opening = member.history.record(member.closed_by(closing))
+        fragment = member.closed_by(closing) % member.fragments
+        if opening is None or me not in opening.members:
+            return False
+        is_held = held_share(closing.means, opening.members.index(me)) > 0
+        if me in opening.weighed and (is_held or not 0 < self._waits[fragment] < WAIT_CYCLES):
+            self._waits[fragment] = 0
+            return False
+        self._waits[fragment] += 1
+        return self._waits[fragment] % (WAIT_CYCLES + 1) > 0
+
+    def on_closed(self, record: Record, *, is_kept: bool) -> None:
         """Book a round for which the member has encoded. Where a slice has no mean, the work stays unsent."""
         member = self._member
         opening = member.history.record(member.closed_by(record))
@@ -237,17 +254,31 @@ class Contributor:
         self._left_out = 0
         examples = update.claim.examples
         held = held_share(record.means, opening.members.index(self._ctx.me))
-        member.since[fragment] += round(record.covered * examples)
-        member.lost += (record.covered - held) * examples / member.fragments
+        if not is_kept:
+            member.since[fragment] += round(record.covered * examples)
+            member.lost += (record.covered - held) * examples / member.fragments
         self.settled = self.settled + 1 if member.since[fragment] >= member.work.samples else 0
         if len(opening.members) == 1:
             self.forget_delivery()
             self.delivery.clear()
-        elif examples:
+        elif examples and self._ctx.me not in opening.weighed:
+            self._on_waited(opening, record, update)
+        elif examples and not is_kept:
             self.delivery.add(self._ctx.now, self._losses(opening, record, update))
-            sent = sum(one.slice.end - one.slice.begin for one in record.means if one.slice in update.sent)
-            self._add_to_review(record.covered, sent / WHOLE, held)
+            self._add_to_review(record.covered, _share(record, update.sent), held)
         return None
+
+    def _on_waited(self, opening: Record, closing: Record, update: Update) -> None:
+        """Book a round in which this member's update had no weight. It may never have got to a judge."""
+        me = self._ctx.me
+        is_short = me in opening.on_trial and len(update.sent) < len(opening.slices)
+        if self._waits[opening.round % self._member.fragments] > WAIT_CYCLES and me not in opening.named_by(
+            opening.failing
+        ):
+            self.delivery.add(self._ctx.now, {Cause.UPLOAD if is_short else Cause.UNCHECKED: 1.0})
+        if me in opening.on_trial:
+            sent = _share(closing, update.sent)
+            self._add_to_review(closing.covered, sent, sent)
 
     def _losses(self, opening: Record, closing: Record, update: Update) -> dict[Cause, float]:
         """Return the shares of an update that are in no mean, by their likely cause."""
@@ -324,3 +355,8 @@ class Contributor:
             self._effort = min(self._effort * 1.25, 1.0)
         self.delivered = [*self.delivered[-7:], review.held / review.covered]
         self._review = Review()
+
+
+def _share(closing: Record, sent: list[Slice]) -> float:
+    """Return the share of a fragment that was sent, and has a mean."""
+    return sum(one.slice.end - one.slice.begin for one in closing.means if one.slice in sent) / WHOLE

@@ -1,87 +1,87 @@
-"""Spot-checks the members whose pieces this one has averaged. The verdicts decide credit and speeds.
+"""Spot-checks the members whose pieces have come to this one. One verdict decides standing, speed and credit.
 
-A step changes all fragments, so the examples of one round show in a member's next piece of each. The judge
-keeps those pieces, and only then draws an example. The member is not told. CREDIT.md has its limits.
+Examples are drawn only once the pieces are here, and the member is not told. A check takes about as long as
+a step, so a verdict needs several. Each also scores the judge's own update: if that fails, the judge is
+*blind*, and fails nobody. STANDING.md has the limits.
 """
 
+import math
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
+from statistics import fmean
 from typing import NamedTuple
 
-from p2ptrain.membership.credit.standing import EXPECTED, Standing
+from p2ptrain.membership.credit.passing import CLEAR, EXAMPLES, FAINT_MAX, Passing
 from p2ptrain.protocol.effects import Note
+from p2ptrain.protocol.full_members import SLOW
 from p2ptrain.protocol.inputs import SpotChecked
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Span
 from p2ptrain.protocol.spot_check import Claim, SpotCheck, Vouch, Work
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
-from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, CheckedSpeeds, Record, Speed
-from p2ptrain.strategies.diloco.rounds import ranges
-from p2ptrain.strategies.diloco.rounds.ranges import Range, Ranges
+from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record, SpotVerdict, SpotVerdicts
+from p2ptrain.strategies.diloco.rounds.sightings import Delivery, Seen, Sightings
 from p2ptrain.strategies.diloco.state.member import Member
 
 SHARE = 0.02
 PASSED_SHARE = 0.005
-"""Checks take this share of a judge's examples, and with their downloads at most this share of its time.
-The second holds while every member passes, and so no credit is waiting. It is also the most per member."""
+"""Routine checks take this share of a judge's examples, and with their downloads at most this share of its
+time. The second holds while every member has a verdict, and so no credit is waiting."""
+
+URGENT_SHARE = 0.05
+URGENT_MAX = 2048
+"""Checks that somebody waits for take half of the time, up to so many gradients. Those come back at this
+share of the judge's examples, so that a stream of new identities cannot keep it from training."""
 
 JUDGES = 7
-"""A member is judged by this many aggregators, however large the swarm is. Three must agree."""
+"""A member is judged by this many aggregators, and by trusted and invited ones. Credit needs three."""
 
-CLAIMS_MAX = 8
-CONTROLS_MIN = 3
-EXAMPLES_MIN = 8
-"""The sizes of a check. With fewer examples in all, the spread of their scores is too uncertain."""
+CLAIMS_MAX = 5
+DEADLINE_SHARE = 0.25
+"""A check has up to so many claims beside the judge's own, and holds its update back for this long."""
 
-CYCLES_MAX = 16
-CHECKS_PER_CYCLE = 4
-"""The pause between checks grows by a cycle with every few, up to a limit, because each needs shards."""
+SIGHT = 4
+"""A judge is blind by the mean of so many of its own scores."""
+
+CYCLES_MAX = 4
+CHECKS_PER_CYCLE = 8
+"""The pause between routine checks grows by a cycle with every few, up to a limit: each needs shards."""
 
 PATIENCE_S: Seconds = 600.0
-"""A check is given up if its shards take longer."""
-
+ASK_AGAIN_S: Seconds = 1.0
+"""A check is repeated until its shards are here, or is given up."""
 
 AWAY_S: Seconds = 900.0
 """A member's speed is measured anew after such a gap."""
 
 
-class Sighting(NamedTuple):
-    """When a member's running total of examples was seen."""
-
-    at: Seconds
-    samples: int
-
-
-class Delivery(NamedTuple):
-    """A contribution that went into a mean: `examples` of a member's, up to its position `samples`.
-
-    stretch: see `Contribution`.
-    """
-
-    update: Piece
-    examples: int
-    samples: int
-    stretch: Range | None = None
-
-
 @dataclass
 class Case:
-    """A check in preparation. `claims` holds each member's first position and count."""
+    """What a judge knows of one member. Rounds are counted as the judge has seen them.
 
-    seed: int
-    first_round: int
-    claims: dict[PeerId, tuple[int, int]]
-    slices: list[tuple[int, Span]] = field(default_factory=list)
-    pieces: list[dict[PeerId, Piece]] = field(default_factory=list)
-    asked_at: Seconds | None = None
-    is_asking: bool = False
+    first, last: the times and running totals of examples between which its speed is measured.
+    drawn: the examples that were drawn since the last round. A small update has few different ones.
+    """
 
-    @property
-    def controls(self) -> int:
-        return max(CONTROLS_MIN, EXAMPLES_MIN - len(self.claims))
+    passing: Passing
+    came: int
+    first: tuple[Seconds, int]
+    last: tuple[Seconds, int]
+    verdict: SpotVerdict | None = None
+    judged: int = 0
+    checked: int = 0
+    drawn: int = 0
+
+
+class Check(NamedTuple):
+    """A request to the trainer. Its claims are of the round that was `seen`."""
+
+    effect: SpotCheck
+    seen: Seen
+    began: Seconds
+    is_urgent: bool
 
 
 class Judge:
@@ -91,164 +91,257 @@ class Judge:
         self._member = member
         self._ctx = member.ctx
         self._out = member.out
-        self._standings: dict[PeerId, Standing] = {}
-        self._checked: dict[PeerId, int] = {}
-        self._claimed: dict[PeerId, tuple[int, Ranges]] = {}
-        self._seen: dict[PeerId, tuple[Sighting, Sighting]] = {}
-        self._speeds: dict[PeerId, float] = {}
-        self._leader: PeerId | None = None
-        self._case: Case | None = None
-        self._checks = self._rounds_left = self._due_samples = 0
-        self._due_at: Seconds = 0.0
+        self._sightings = Sightings(member)
+        self._cases: dict[PeerId, Case] = {}
+        self._record: Record | None = None
+        self._sight: deque[float] = deque(maxlen=SIGHT)
+        self._own_size = 0
+        self._is_asking = False
+        self._rounds = self._told = self._without_slice = self._checks = 0
+        self._blind_since = self._looked = 0
+        self._due_round = self._due_samples = self._spent_samples = 0
+        self._due_at = self._free_at = 0.0
+        member.judges = member.can_check
 
-    def on_mean(self, record: Record, span: Span, used: Mapping[PeerId, Delivery]) -> None:
-        """Note what went into this member's mean for a round."""
+    @property
+    def _is_blind(self) -> bool:
+        return len(self._sight) == SIGHT and fmean(self._sight) < CLEAR
+
+    def on_record(self, record: Record, *, has_slice: bool) -> None:
+        """Repeat the verdicts in every cycle and to a new leader, and say whether anybody should wait."""
+        member = self._member
+        before, self._record = self._record, record
+        self._rounds += 1
+        is_new = before is None or before.leader != record.leader
+        if is_new or self._rounds - self._told >= member.fragments:
+            self._told = self._rounds
+            self._tell(record.members)
+        is_passed_over = record.slices and self._ctx.me in record.weighed and not has_slice
+        self._without_slice = self._without_slice + 1 if is_passed_over else 0
+        # Nobody waits for a judge that would need many cycles for one verdict.
+        is_slow = EXAMPLES * member.work.step_s > member.fragments * record.round_s * member.work.batch
+        is_idle = self._without_slice > 2 * member.fragments
+        member.judges = member.can_check and not (self._is_blind or is_slow or is_idle)
+
+    def on_mean(self, record: Record, span: Span, arrived: Mapping[PeerId, Delivery]) -> None:
+        """Note what has come for this member's slice of a round."""
         ctx = self._ctx
-        member = self._member
-        if not member.can_check:
+        if not self._member.can_check:
             return
-        if member.pass_examples:
-            used = {peer: one._replace(examples=self._unclaimed(peer, one)) for peer, one in used.items()}
         ring = sorted(one.aggregator for one in record.slices)
-        used = {
-            peer: one
-            for peer, one in used.items()
-            if _is_judge(ctx.me, peer, ring) and _is_possible(one.samples, ctx.manifest)
-        }
-        if record.leader != self._leader:
-            self._leader = record.leader
-            self._tell(list(self._speeds))
-        self._time(used)
-        claims = self._claims(used)
-        self._vouch(claims)
-        self._rounds_left -= 1
-        is_due = (
-            self._rounds_left <= 0 and member.work.samples >= self._due_samples and ctx.now >= self._due_at
-        )
-        if self._case is None and claims and is_due:
-            chosen = sorted(claims, key=lambda peer: self._checked.get(peer, 0))[:CLAIMS_MAX]
-            self._case = Case(ctx.rng.getrandbits(62), record.round, {peer: claims[peer] for peer in chosen})
-        if self._case is not None:
-            self._prepare(self._case, record.round, span, used)
+        judges_all = not ctx.board.brief.is_visitor(ctx.me)
+        judged = [
+            peer
+            for peer, one in arrived.items()
+            if _is_possible(one.samples, ctx.manifest)
+            and (
+                peer == ctx.me
+                or _is_judge(ctx.me, peer, ring)
+                or (judges_all and self._member.is_visitor(peer))
+            )
+        ]
+        seen = self._sightings.add(record.round, span, arrived, set(judged))
+        for peer, one in seen.sightings.items():
+            self._open(peer, one.delivery.samples)
+        self._vouch([peer for peer in seen.sightings if self._claim(peer, seen)])
+        self._go_on()
 
-    def _time(self, used: Mapping[PeerId, Delivery]) -> None:
-        """Keep each member's first and last sighting, between which its speed is measured."""
-        for peer, one in used.items():
-            new = Sighting(self._ctx.now, one.samples)
-            first, last = self._seen.get(peer, (new, new))
-            is_steady = new.at - last.at < AWAY_S and new.samples >= last.samples
-            remember(self._seen, peer, (first if is_steady else new, new), 2 * MEMBERS_MAX)
+    def _open(self, peer: PeerId, samples: int) -> None:
+        now = self._ctx.now, samples
+        case = self._cases.get(peer) or Case(Passing(samples), self._rounds, now, now)
+        if now[0] - case.last[0] >= AWAY_S or samples < case.last[1]:
+            case.first, case.came = now, self._rounds
+        case.last, case.drawn = now, 0
+        remember(self._cases, peer, case, 2 * MEMBERS_MAX)
 
-    def _tell(self, peers: Iterable[PeerId]) -> None:
-        speeds = tuple(Speed(peer, self._speeds[peer]) for peer in peers if peer in self._speeds)
-        if speeds and self._leader is not None:
-            self._out.send(self._leader, CheckedSpeeds(speeds))
-
-    def _measure(self, peer: PeerId, score: float) -> None:
-        """Believe the speed of a member that passes, if this very check bears it out."""
-        first, last = self._seen.get(peer, (None, None))
-        if not self._standings[peer].passes:
-            remember(self._speeds, peer, 0.0, MEMBERS_MAX)
-        elif first and last and last.at > first.at and score >= EXPECTED:
-            speed = (last.samples - first.samples) / (last.at - first.at)
-            remember(self._speeds, peer, min(speed, 1e12), MEMBERS_MAX)
-            self._seen[peer] = last, last
-
-    def _unclaimed(self, peer: PeerId, one: Delivery) -> int:
-        """Return how many of a delivery's last examples nobody has claimed before, and note them.
-
-        A member that may jump could name another's examples, and send what the means have learnt from them.
-        Of two, the one that has jumped later yields, so that nobody can take credit away by jumping ahead.
-        """
-        member = self._member
-        began, end = one.stretch or (0, 0)
-        passes = 1 + 2 * member.history.tip.work // member.pass_examples
-        if end > passes * member.pass_examples:  # a later pass has the same text at new positions
-            return 0
-        began_before, own = self._claimed.get(peer, (began, ()))
-        if began != began_before:
-            del self._claimed[peer]  # it is ordered by the members' last jumps
-        earlier = takewhile(peer.__ne__, self._claimed)
-        taken = [*own, *(some for other in earlier for some in self._claimed[other][1])]
-        begin = max(began, end - one.examples, *(stop for start, stop in taken if start < end))
-        self._claimed[peer] = began, ranges.union([*own, (begin, end)])
-        if len(self._claimed) > 2 * MEMBERS_MAX:
-            del self._claimed[next(iter(self._claimed))]
-        return max(0, end - begin)
-
-    def _claims(self, used: Mapping[PeerId, Delivery]) -> dict[PeerId, tuple[int, int]]:
-        claims = {}
-        for peer, one in used.items():
-            standing = self._standings.get(peer) or Standing(one.samples)
-            remember(self._standings, peer, standing, 2 * MEMBERS_MAX)
-            if count := standing.claim(one.samples, one.examples):
-                end = one.stretch[1] if one.stretch and self._member.pass_examples else one.samples
-                claims[peer] = end - count, count
-        return claims
+    def _claim(self, peer: PeerId, seen: Seen) -> int:
+        one = seen.sightings[peer]
+        return self._cases[peer].passing.claim(one.delivery.samples, one.new)
 
     def _vouch(self, peers: Iterable[PeerId]) -> None:
-        known = ((peer, self._standings[peer]) for peer in peers if peer in self._standings)
-        if work := tuple(Work(peer, standing.take_passed(), standing.waiting) for peer, standing in known):
+        known = ((peer, self._cases[peer].passing) for peer in peers if peer != self._ctx.me)
+        if work := tuple(Work(peer, passing.take_passed(), passing.waiting) for peer, passing in known):
             self._out.add(Vouch(work))
 
-    def _prepare(self, case: Case, number: int, span: Span, used: Mapping[PeerId, Delivery]) -> None:
-        """Collect a cycle of pieces. Then ask the trainer in every round, until it has the shards."""
-        member = self._member
-        turn = number - case.first_round
-        if case.asked_at is None and 0 <= turn < member.fragments:
-            case.slices.append((number % member.fragments, span))
-            case.pieces.append({peer: one.update for peer, one in used.items() if peer in case.claims})
-        held = [piece for pieces in case.pieces for piece in pieces.values()]
-        for piece in filter(member.pieces.holds, held):
-            member.pieces.keep(piece.blob, member.proof_rounds)
-        # Rounds overlap, so one may come a little late. One from far back belongs to another history.
-        if case.is_asking or (abs(turn) < member.fragments - 1 and len(case.slices) < member.fragments):
-            return None
-        case.asked_at = self._ctx.now if case.asked_at is None else case.asked_at
-        if self._ctx.now - case.asked_at > PATIENCE_S or not all(map(member.pieces.holds, held)):
-            return self._close(case, 0.0)
-        claims = tuple(
-            Claim(peer, *claim, tuple(one[peer].blob if peer in one else None for one in case.pieces))
-            for peer, claim in case.claims.items()
+    def _tell(self, peers: Iterable[PeerId]) -> None:
+        found = (
+            self._cases[peer].verdict
+            for peer in filter(self._member.is_visitor, peers)
+            if peer in self._cases
         )
-        case.is_asking = True
-        effect = SpotCheck("", case.seed, member.fragments, tuple(case.slices), claims, case.controls)
-        return self._out.ask(effect, SpotChecked, partial(self._on_checked, case))
+        verdicts = tuple(one for one in found if one and (one.passes or not self._is_blind))
+        if self._record is not None and verdicts:
+            self._out.send(self._record.leader, SpotVerdicts(verdicts))
 
-    def _on_checked(self, case: Case, reply: SpotChecked | None) -> None:
-        case.is_asking = False
-        if reply is None:
-            return self._close(case, 0.0)
-        if reply.is_waiting:
-            return None
-        scores = []
-        for (peer, (_, count)), score in zip(case.claims.items(), reply.scores, strict=True):
-            if score is not None and peer in self._standings:
-                self._standings[peer].judge(score, count)
-                self._measure(peer, score)
-                scores.append(f"{short(peer)} {score:.1f}")
-        self._out.add(Note("spot_checked", {"scores": ", ".join(scores)}))
-        self._vouch(case.claims)
-        self._tell(case.claims)
-        return self._close(case, reply.seconds)
+    # -- whom to check, and when -------------------------------------------------------------------------
 
-    def _close(self, case: Case, seconds: Seconds) -> None:
-        """Schedule the next check, at a time that members cannot foresee."""
+    def _size(self, peer: PeerId) -> int:
+        return self._sightings.window[0].sightings[peer].delivery.examples
+
+    def _claims(self) -> dict[PeerId, Claim]:
+        """Return what can be checked. A member's first updates are small, and too easy to pass with."""
+        found, own = {}, self._sightings.window[0].sightings.get(self._ctx.me)
+        for peer in self._sightings.window[0].sightings:
+            case, claim = self._cases.get(peer), self._sightings.claim(peer)
+            if case is None or claim is None or (case.drawn >= claim.count and peer != self._ctx.me):
+                continue
+            is_grown = own is not None and self._size(peer) >= SLOW * own.delivery.examples
+            if is_grown or self._rounds - case.came >= self._member.fragments:
+                found[peer] = claim
+        return found
+
+    def _is_urgent(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member waits for this judge, or may have its standing without right."""
+        case = self._cases[peer]
+        passing = case.passing
+        if not self._member.is_visitor(peer):
+            return False
+        if passing.failures == 1 and self._rounds - case.judged >= self._member.fragments:
+            return True  # it may have been a mistake
+        if passing.passes is False or (passing.passes is None and self._member.standings.has_failed(peer)):
+            return passing.is_promising
+        if passing.passes is None and peer not in record.with_standing:
+            return True
+        return passing.is_doubtful or 0 < FAINT_MAX * passing.size < self._size(peer)
+
+    def _may_hurry(self, record: Record) -> bool:
         member = self._member
-        chance = self._ctx.rng.uniform(0.5, 1.5)
-        self._case = None
+        if (
+            self._ctx.me not in record.with_standing
+            or member.work.samples < self._spent_samples - URGENT_MAX / URGENT_SHARE
+        ):
+            return False
+        # A blind judge looks again ever more rarely.
+        return not self._is_blind or 2 * (self._rounds - self._looked) > self._rounds - self._blind_since
+
+    def _go_on(self) -> None:
+        ctx, member, record = self._ctx, self._member, self._record
+        if record is None or self._is_asking or ctx.now < self._free_at or ctx.paused or record.final:
+            return
+        is_due = self._rounds >= self._due_round and member.work.samples >= self._due_samples
+        is_due &= ctx.now >= self._due_at
+        if not (is_due or self._may_hurry(record)):
+            return
+        claims = self._claims()
+        own = claims.pop(ctx.me, None)
+        urgent = [peer for peer in claims if self._is_urgent(peer, record)] if self._may_hurry(record) else []
+        # Doubtful members that count come first. Of those that wait, the promising ones do.
+        weighed = set(record.weighed)
+        urgent.sort(key=lambda peer: (self._is_suspect(peer) != (peer in weighed), self._cases[peer].came))
+        routine = sorted(claims, key=lambda peer: self._cases[peer].checked) if is_due else []
+        room = self._room(record)
+        if chosen := [claims[peer] for peer in urgent[: max(2, room)] or routine[:room]]:
+            is_sure = (
+                len(self._sight) == SIGHT
+                and min(self._sight) >= CLEAR
+                and self._rounds - self._looked < member.fragments
+            )
+            self._begin(chosen if own is None or is_sure else [*chosen, own], is_urgent=bool(urgent))
+
+    def _is_suspect(self, peer: PeerId) -> bool:
+        passing = self._cases[peer].passing
+        return passing.passes is False or passing.is_doubtful
+
+    @property
+    def _examples(self) -> int:
+        """Of each claim in a check. It has twice as many controls."""
+        return min(max(self._member.work.batch // 8, 2), 4)
+
+    def _room(self, record: Record) -> int:
+        """Return how many claims fit into a check that does not make this member late for a round."""
+        work = self._member.work
+        gradients = DEADLINE_SHARE * record.deadline_s * work.batch / work.step_s if work.step_s else 0.0
+        return max(0, min(int(gradients / self._examples) - 3, CLAIMS_MAX))
+
+    def _begin(self, claims: list[Claim], *, is_urgent: bool) -> None:
+        member, window = self._member, self._sightings.window
+        examples = self._examples
+        slices = tuple((one.round % member.fragments, one.span) for one in window)
+        effect = SpotCheck(
+            "", self._ctx.rng.getrandbits(62), member.fragments, slices, tuple(claims), 2 * examples, examples
+        )
         self._checks += 1
-        for peer in case.claims:
-            remember(self._checked, peer, self._checks, 2 * MEMBERS_MAX)
-        self._rounds_left = round(
-            chance * member.fragments * min(CYCLES_MAX, self._checks // CHECKS_PER_CYCLE)
+        self._looked = self._rounds if claims[-1].peer == self._ctx.me else self._looked
+        for claim in claims:
+            self._cases[claim.peer].drawn += examples
+            self._cases[claim.peer].checked = self._checks
+        self._is_asking = True
+        self._ask(Check(effect, window[0], self._ctx.now, is_urgent))
+
+    def _ask(self, check: Check) -> None:
+        member = self._member
+        blobs = [blob for claim in check.effect.claims for blob in claim.pieces if blob]
+        if not member.pieces.keep_held(blobs, member.proof_rounds):
+            return self._close(check, 0.0)
+        return self._out.ask(check.effect, SpotChecked, partial(self._on_checked, check))
+
+    def _close(self, check: Check, seconds: Seconds) -> None:
+        """Schedule the next check, at a time that members cannot foresee."""
+        ctx, member = self._ctx, self._member
+        gradients, samples = check.effect.gradients, member.work.samples
+        chance = ctx.rng.uniform(0.5, 1.5)
+        self._is_asking = False
+        if check.is_urgent:
+            self._spent_samples = max(self._spent_samples, samples) + round(gradients / URGENT_SHARE)
+        here = [case for peer, case in self._cases.items() if peer != ctx.me and ctx.is_available(peer)]
+        unjudged = sum(case.verdict is None for case in here) * (not self._is_blind)
+        share = min(SHARE, PASSED_SHARE * (1 + unjudged))
+        cycles = 0 if unjudged else min(CYCLES_MAX, self._checks // CHECKS_PER_CYCLE)
+        self._due_round = self._rounds + round(chance * cycles * member.fragments)
+        self._due_samples = samples + round(chance * gradients / share)
+        self._due_at = ctx.now + (0.5 + chance) * seconds / share
+        # The steps in between also lead on to other controls.
+        pause_s = member.work.step_s * math.ceil(gradients / member.work.batch)
+        self._free_at = ctx.now + pause_s
+        self._out.after("judge", pause_s + 1e-3, self._go_on)
+
+    # -- the verdict -------------------------------------------------------------------------------------
+
+    def _on_checked(self, check: Check, reply: SpotChecked | None) -> None:
+        if reply is not None and reply.is_waiting and self._ctx.now - check.began < PATIENCE_S:
+            return self._out.after("judge", ASK_AGAIN_S, partial(self._ask, check))
+        claims = check.effect.claims
+        if reply is None or reply.is_waiting:
+            self._see(0.0)
+            return self._close(check, 0.0)
+        scores = {one.peer: it for one, it in zip(claims, reply.scores, strict=True) if it is not None}
+        if (own := scores.pop(self._ctx.me, None)) is not None:
+            self._own_size = check.seen.sightings[self._ctx.me].delivery.examples
+            self._see(own if scores else 0.0)  # without the others' shards it sees nothing either
+        judged = [
+            one.peer for one in claims if one.peer in scores and self._judge(check, one, scores[one.peer])
+        ]
+        said = ", ".join(f"{short(peer)} {score:.1f}" for peer, score in scores.items())
+        self._out.add(Note("spot_checked", {"scores": said}))
+        self._vouch(judged)
+        self._tell(judged)
+        return self._close(check, reply.seconds)
+
+    def _see(self, score: float) -> None:
+        if not self._is_blind:
+            self._blind_since = self._rounds
+        self._sight.append(score)
+
+    def _judge(self, check: Check, claim: Claim, score: float) -> bool:
+        """Book a score, and return whether that gives a verdict."""
+        case, sighting = self._cases.get(claim.peer), check.seen.sightings[claim.peer]
+        own = (fmean(self._sight), self._own_size) if self._own_size and self._sight else None
+        size = sighting.delivery.examples
+        examples = min(claim.count, check.effect.examples)
+        if case is None or not case.passing.judge(score, examples, size, own):
+            return False
+        (began, first), (ended, last) = case.first, case.last
+        passes = bool(case.passing.passes)
+        speed = case.verdict.examples_per_s if case.verdict else 0.0
+        if ended > began:
+            speed, case.first = min((last - first) / (ended - began), 1e12), case.last
+        planned = self._record.planned if self._record else 0
+        is_full = passes and case.passing.size >= SLOW * min(
+            filter(None, (self._own_size, planned)), default=0
         )
-        present = [one for peer, one in self._standings.items() if self._ctx.is_available(peer)]
-        share = (
-            PASSED_SHARE if all(one.passes for one in present) else min(SHARE, PASSED_SHARE * len(present))
-        )
-        self._due_samples = member.work.samples + round(chance * (len(case.claims) + case.controls) / share)
-        self._due_at = self._ctx.now + (0.5 + chance) * seconds / share
+        case.verdict = SpotVerdict(claim.peer, passes, is_full, speed if passes else 0.0)
+        case.judged = self._rounds
+        return True
 
 
 def _is_possible(samples: int, manifest: Manifest) -> bool:

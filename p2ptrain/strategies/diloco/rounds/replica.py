@@ -236,7 +236,7 @@ class Replica:
         opening = member.history.record(member.closed_by(record))
         latest = member.history.latest
         is_new = max(self.newest, member.history.tip.round) - record.round <= member.overlap
-        was_counted_on = member.serves or (opening is not None and ctx.me in opening.members)
+        was_counted_on = member.serves or (opening is not None and _is_served(ctx.me, opening))
         if is_new and was_counted_on:
             return [mean.slice.aggregator, self.leader]
         able = [one.aggregator for one in latest.slices] if latest else []
@@ -293,8 +293,8 @@ class Replica:
         self._applying = record
         fragment = member.closed_by(record) % member.fragments
         change = self._change(record, member.closed_by(record))
-        if record.means and change is LocalChange.SENT:
-            self._contributor.on_closed(record)
+        if record.means and change in (LocalChange.SENT, LocalChange.KEPT):
+            self._contributor.on_closed(record, is_kept=change is LocalChange.KEPT)
         elif record.means and change is LocalChange.DROP:
             self._contributor.on_missed(record)
         terms = member.label.terms_with(record.term)
@@ -326,7 +326,7 @@ class Replica:
         if member.moved.get(round_ % member.fragments) == history.digest(record.round):
             return LocalChange.TAKEN
         if self._contributor.has_sent(round_, history.digest(round_)):
-            return LocalChange.SENT
+            return LocalChange.KEPT if self._contributor.keeps(record) else LocalChange.SENT
         return LocalChange.DROP
 
     def _differs(self, record: Record) -> bool:
@@ -358,3 +358,9 @@ class Replica:
             self._out.add(Note("shared", {"round": record.round, "hash": reply.digest.hex()}))
         self._listener.on_applied(record)
         return self.advance()
+
+
+def _is_served(peer: PeerId, opening: Record) -> bool:
+    """Return whether a round's aggregators send a member their means. A crowd would use up their traffic."""
+    is_crowd = opening.servers and len(opening.members) > SERVER_LINES * len(opening.slices)
+    return peer in (opening.weighed if is_crowd else opening.members)

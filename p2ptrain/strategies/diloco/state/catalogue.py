@@ -9,7 +9,7 @@ from typing import Annotated, Self
 
 import msgspec
 from msgspec import Meta, Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from p2ptrain.coordination.decline import is_ruined, raised
 from p2ptrain.protocol.messages import Message, Natural, Number, PeerName
@@ -21,6 +21,7 @@ from p2ptrain.strategies.diloco.state.rises import BEARABLE
 KEPT_MAX = 8
 ROLLBACKS_MAX = 32
 REPORTS_MAX = 3
+STANDING_MAX = 4096
 
 OLDEST_S: Seconds = 2 * 86_400.0
 """The oldest snapshot stays until another is this old, so that yesterday's model is always there."""
@@ -208,12 +209,21 @@ class Catalogue(Message, frozen=True):
         """Whether a rollback has gone to a member's weights in place of a snapshot, or may have."""
         return self.count > len(self.rollbacks) or any(one.late == Mark() for one in self.rollbacks)
 
-    def with_kept(self, kept: KeptSnapshot, room_bytes: int, since: int = 0) -> Catalogue:
-        """Add or update a snapshot, and drop others until the rest fit. `since` is as for `best`."""
+    def up_to(self, work: int) -> KeptSnapshot | None:
+        """Return the snapshot with the most work up to this, whether or not its loss is known."""
+        return _latest([one for one in self.kept if one.work <= work and not one.is_abandoned])
+
+    def with_kept(
+        self, kept: KeptSnapshot, room_bytes: int, since: int = 0, confirmed: int = -1
+    ) -> Catalogue:
+        """Add or update a snapshot, and drop others until the rest fit.
+
+        `since` is as for `best`. The last snapshot up to the `confirmed` work stays.
+        """
         others = [one for one in self.kept if one.digest != kept.digest]
         catalogue = replace(self, kept=tuple(sorted([*others, kept], key=lambda one: one.kept_at)))
         while len(catalogue.kept) > KEPT_MAX or sum(one.size_bytes for one in catalogue.kept) > room_bytes:
-            if (spare := catalogue._least_needed(since)) is None:
+            if (spare := catalogue._least_needed(since, confirmed)) is None:
                 break
             catalogue = replace(catalogue, kept=tuple(one for one in catalogue.kept if one is not spare))
         return catalogue
@@ -222,7 +232,7 @@ class Catalogue(Message, frozen=True):
         rollbacks = (*self.rollbacks, rollback)[-ROLLBACKS_MAX:]
         return replace(self, rollbacks=rollbacks, count=self.count + 1, lost=self.lost + rollback.lost)
 
-    def _least_needed(self, since: int) -> KeptSnapshot | None:
+    def _least_needed(self, since: int, confirmed: int) -> KeptSnapshot | None:
         """Return the snapshot to drop next; None if all are needed.
 
         Drop where snapshots lie closest for their age, so that the gaps grow into the past.
@@ -235,6 +245,7 @@ class Catalogue(Message, frozen=True):
         abandoned = [one for one in kept if one.is_abandoned]
         vouched = self._vouched()
         needed = [newest, self.last_good(since), *abandoned[-1:], _latest(vouched), _lowest(vouched)]
+        needed.append(self.up_to(confirmed))
 
         def worth(at: int) -> float:
             if at == 0:
@@ -249,16 +260,16 @@ class Catalogue(Message, frozen=True):
 
 
 class StoredCatalogue(Catalogue, frozen=True):
-    """A catalogue on a member's disk.
+    """A catalogue on a member's disk, with what else a server must remember. Fields may only be appended.
 
     retained: the snapshots that this member has kept before another archiver came, which does not have them.
+    standing: the visitors that have it.
+    confirmed: the work beyond which the archiver's weights are provisional; None if they are not.
     """
 
     retained: Annotated[tuple[KeptSnapshot, ...], Meta(max_length=KEPT_MAX)] = ()
-
-
-def to_store(catalogue: Catalogue, retained: tuple[KeptSnapshot, ...]) -> bytes:
-    return (StoredCatalogue(**asdict(catalogue), retained=retained) if retained else catalogue).encode()
+    standing: Annotated[tuple[PeerName, ...], Meta(max_length=STANDING_MAX)] = ()
+    confirmed: Natural | None = None
 
 
 def _lowest(snapshots: list[KeptSnapshot]) -> KeptSnapshot | None:

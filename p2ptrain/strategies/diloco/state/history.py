@@ -39,6 +39,9 @@ class History:
     def record(self, round_: int) -> Record | None:
         return self._records.get(round_)
 
+    def position(self, round_: int) -> Position | None:
+        return self._positions.get(round_)
+
     def digest(self, round_: int) -> bytes | None:
         position = self._positions.get(round_)
         return position.digest if position else None

@@ -7,6 +7,8 @@ from enum import IntEnum
 from functools import cached_property
 from typing import Protocol
 
+from msgspec.structs import asdict
+
 from p2ptrain.coordination.contract import Context
 from p2ptrain.protocol.effects import Note, StoreCatalogue
 from p2ptrain.protocol.inputs import TrainerReady
@@ -15,13 +17,13 @@ from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
 from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record, Slice
 from p2ptrain.strategies.diloco.state.ancestry import LONG_AGO, Label
-from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot, to_store
-from p2ptrain.strategies.diloco.state.checked import Checked
+from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot, StoredCatalogue
 from p2ptrain.strategies.diloco.state.health import NEXT, Health
 from p2ptrain.strategies.diloco.state.history import History
 from p2ptrain.strategies.diloco.state.outbox import Outbox
 from p2ptrain.strategies.diloco.state.pieces import Pieces
 from p2ptrain.strategies.diloco.state.rises import Measured, has_rate_risen, has_risen
+from p2ptrain.strategies.diloco.state.standings import Standings
 
 REPLAY_CYCLES = 32
 """Means are kept this long: 8 bytes per parameter, a little more than a snapshot."""
@@ -124,6 +126,9 @@ class Member:
     added_at: when its history last grew.
     followed: `Work.samples` when it was last in touch with others.
     catalogue: its own if it is the archiver, and otherwise the last that the archiver has sent.
+    retained, confirmed: see `StoredCatalogue`.
+    to_confirm: the archiver whose `ConfirmRequest` is open, and its work.
+    judges: see `Ready`.
     together: when each member was last in a round of its history.
     worked_at: when a record last counted each member's work.
     fault, stopped_at: why its GPU is blamed, usually empty; and when it last failed a test.
@@ -139,6 +144,7 @@ class Member:
     out: Outbox
     pieces: Pieces
     history: History
+    standings: Standings
     work: Work = field(default_factory=Work)
     since: list[int] = field(default_factory=list)
     moved: dict[int, bytes] = field(default_factory=dict)
@@ -146,6 +152,7 @@ class Member:
     round_s: Seconds = 0.0
     has_borrowed_slot: bool = False
     can_check: bool = False
+    judges: bool = False
     bits: float = 2.0
     own_means: dict[BlobId, None] = field(default_factory=dict)
     _: KW_ONLY
@@ -160,6 +167,9 @@ class Member:
     empty_rounds: int = 0
     added_at: Seconds = -math.inf
     catalogue: Catalogue = field(default_factory=Catalogue)
+    retained: tuple[KeptSnapshot, ...] = ()
+    confirmed: int | None = None
+    to_confirm: tuple[PeerId, int] | None = None
     together: dict[PeerId, Seconds] = field(default_factory=dict)
     believed_until: Seconds = LONG_AGO
     worked_at: dict[PeerId, Seconds] = field(default_factory=dict)
@@ -178,11 +188,12 @@ class Member:
         *,
         serves: bool = False,
         has_buffers: bool = False,
-        catalogue: Catalogue | None = None,
+        stored: bytes = b"",
     ) -> Member:
         fragments = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN))
         out = Outbox(ctx.me)
         history = History(REPLAY_CYCLES * fragments)
+        kept = StoredCatalogue.decode(stored)
         return cls(
             ctx,
             rule,
@@ -191,11 +202,14 @@ class Member:
             out,
             Pieces(ctx, out),
             history,
+            Standings(ctx, kept.standing),
             since=[0] * fragments,
             can_check=ready.can_check,
             serves=serves,
             has_buffers=has_buffers,
-            catalogue=catalogue or Catalogue(),
+            catalogue=Catalogue.decode(stored),
+            retained=kept.retained,
+            confirmed=kept.confirmed,
         )
 
     @property
@@ -288,10 +302,16 @@ class Member:
             return None
         return best if has_risen(self.ctx.manifest, found, Measured(best.loss, best.progress)) else None
 
-    def set_catalogue(self, catalogue: Catalogue, retained: tuple[KeptSnapshot, ...] = ()) -> None:
+    def store(self) -> None:
+        """Have the catalogue written, with the standings, if either has changed."""
         board = self.ctx.board
-        self.catalogue = catalogue
-        if (data := to_store(catalogue, retained)) != board.catalogue:
+        stored = self.catalogue
+        if self.retained or self.standings.held or self.confirmed is not None:
+            standing = tuple(self.standings.held)
+            stored = StoredCatalogue(
+                **asdict(stored), retained=self.retained, standing=standing, confirmed=self.confirmed
+            )
+        if (data := stored.encode()) != board.catalogue and (board.catalogue or stored != Catalogue()):
             board.catalogue = data
             self.out.add(StoreCatalogue(data))
 
@@ -375,7 +395,7 @@ class Member:
         return self.local_work // unit * unit if self.unsent >= unit else 0
 
     @property
-    def standing(self) -> int:
+    def campaign_work(self) -> int:
         """The work with which this member campaigns."""
         return 0 if self.is_abandoned else self.history.tip.work + self.long_work
 
@@ -397,16 +417,12 @@ class Member:
     def is_visitor(self, peer: PeerId) -> bool:
         return peer != self.ctx.me and self.ctx.board.brief.is_visitor(peer)
 
-    @cached_property
-    def checked(self) -> Checked:
-        return Checked(self.ctx)
-
     def believed_step_s(self, peer: PeerId, claimed_s: Seconds) -> Seconds:
         """Return a member's time for a step. A visitor's is no shorter than was planned or checked."""
         plan = self.ctx.manifest.plan
         if plan is None or not claimed_s or not self.is_visitor(peer):
             return claimed_s
-        speed = self.checked.speed(peer)
+        speed = self.standings.speed(peer)
         return max(claimed_s, min(plan.step_s, self.work.batch / speed if speed else math.inf))
 
     def is_present(self, peer: PeerId) -> bool:
@@ -426,7 +442,13 @@ class Member:
 
     def has_say(self, peer: PeerId) -> bool:
         """Return whether the archiver heeds what a member says about losses."""
-        return bool(self.rank(peer)) or self.has_worked_lately(peer)
+        members = self.history.latest.members if self.history.latest else ()
+        is_voter = peer in self.standings.voters([peer, *filter(self.ctx.is_available, members)])
+        return bool(self.rank(peer)) or (is_voter and self.has_worked_lately(peer))
+
+    def authority(self, peer: PeerId) -> tuple[Rank, bool]:
+        """Return by what to choose among members, for a judgement of weights."""
+        return self.rank(peer), self.standings.has(peer)
 
     @property
     def has_trusted_server(self) -> bool:

@@ -1,7 +1,7 @@
 """Downloads pieces, and deletes each a number of rounds after it was last needed."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from p2ptrain.coordination.contract import Context
@@ -49,6 +49,13 @@ class Pieces:
         self._found.pop(blob, None)
         self._out.spare(blob)
         self._expiry[blob] = max(self._expiry.get(blob, 0), self._now + rounds)
+
+    def keep_held(self, blobs: Collection[BlobId], rounds: int) -> bool:
+        """`keep` these pieces and return True, if all are still here."""
+        are_held = all(blob in self._expiry for blob in blobs)
+        for blob in blobs if are_held else ():
+            self.keep(blob, rounds)
+        return are_held
 
     def pull(
         self,

@@ -18,6 +18,9 @@ BEARABLE = SPOILT * 3 / 4
 DOUBTFUL = SPOILT / 2
 """From here a member tests its own steps, before the shared weights have followed them."""
 
+UNCONFIRMED = SPOILT / 8
+"""Provisional work is given up from here. Two GPUs differ by less on the same weights (guess)."""
+
 NOTICEABLE = SPOILT / 16
 """Anything less counts as a steady loss."""
 
