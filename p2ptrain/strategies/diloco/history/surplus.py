@@ -48,7 +48,9 @@ class Surplus:
         """Return the progress that the calendar allows by now: a day's at once, and all at the end."""
         member = self._member
         first_day = pace * 3600 * plan.hours
-        if first_day >= member.goal_work or member.unix_time >= dates.ends:
+        if member.unix_time >= dates.ends:
             return math.inf
+        if first_day >= member.goal_work:  # a run of one evening goes by the clock
+            first_day = 0.0
         passed = max(0.0, member.unix_time - dates.begins) / max(1, dates.ends - dates.begins)
         return first_day + passed * (member.goal_work - first_day)
