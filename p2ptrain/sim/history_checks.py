@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Effect, Note, Train
+from p2ptrain.protocol.effects import Effect, Note, Send, Train
 from p2ptrain.protocol.pieces import pieces_read_by
 from p2ptrain.protocol.shared_effects import Apply, Discard, OpenShared
 from p2ptrain.protocol.types import BlobId, Seconds, remember
@@ -14,7 +14,7 @@ from p2ptrain.strategies.diloco.history.engine import Engine
 from p2ptrain.strategies.diloco.history.offers import UNDO_MAX
 from p2ptrain.strategies.diloco.history.server import Server
 from p2ptrain.strategies.diloco.history.states import State
-from p2ptrain.strategies.diloco.messages import Record
+from p2ptrain.strategies.diloco.messages import Aggregated, Record
 from p2ptrain.strategies.diloco.state.ancestry import Label
 from p2ptrain.strategies.diloco.state.health import Health
 
@@ -94,6 +94,12 @@ class HistoryChecks:
         elif isinstance(effect, Discard):
             if any(blob in effect.blobs for _, blobs in seen.asked.values() for blob in blobs):
                 self._fail(host, "deletes a piece that the trainer has yet to read")
+        elif isinstance(effect, Send) and isinstance(effect.message, Aggregated):
+            opening = seen.engine.member.history.record(effect.message.round)
+            if opening is not None and int.from_bytes(opening.waiting, "little") & int.from_bytes(
+                effect.message.holds, "little"
+            ):
+                self._fail(host, "averages an update that has not been checked")
         elif isinstance(effect, Train):
             self._check_may_train(host, seen.engine)
 

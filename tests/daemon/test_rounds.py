@@ -10,6 +10,7 @@ pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_st
 
 
 SCORED = r"spot_checked scores=.?\w{8} -?\d"
+OWN_SCORED = r"spot_checked scores=.*own -?\d"
 
 
 def pair(homes, *options):
@@ -38,6 +39,7 @@ def test_members_spot_check_each_other(homes):
     """The run is long, because a short one can end before a judge has a whole cycle of pieces."""
     for member in pair(homes, "--steps", "100000"):
         member.until(lambda _, home=member: re.search(SCORED, home.log), "it checks nobody")
+        member.until(lambda _, home=member: re.search(OWN_SCORED, home.log), "it never checks itself")
 
 
 def test_a_lone_founder_hands_its_work_to_the_server_on_a_pause_and_on_a_stop(homes):

@@ -1,4 +1,4 @@
-"""Seeded stories in which a swarm under `diloco` could get two histories; they check its invariants 6 to 8.
+"""Seeded stories in which a swarm under `diloco` could get two histories; they check its invariants 7 to 9.
 
 Friends join during the founder's first upload, the loss may be flat, and some are cut off for a while.
 `python -m tests.sim.history_stories FIRST LAST` tells the stories of more seeds.

@@ -154,7 +154,8 @@ class SwarmNetwork:
         self.manager.attach(self.transport, self._join_server, is_bootstrap=not self._contact.trains)
         self.transport.blobs.kept = self._folder.kept
         driver.transport = self.transport
-        driver.slot_of = self.contacts.slot_of
+        me, slot = self._identity.peer, self.membership.member.slot
+        driver.slot_of = lambda peer: slot if peer == me else self.contacts.slot_of(peer)
         driver.on_connect = self._on_connect
         driver.on_disconnect = self.manager.on_disconnect
 

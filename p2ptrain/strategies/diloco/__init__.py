@@ -15,6 +15,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     work         the examples that weights have been trained on
 #     progress     the work less its *surplus*, which a crowd has done beyond the planned pace
 #     visitor      a member that has come by a public invite
+#     standing     what trusted and invited members have, and a visitor once its updates are found trained
 #     snapshot     the shared weights at one record, for a member that cannot replay the records
 #     keyframe     a record after which all members round their shared weights alike, so that a small
 #                  snapshot is exact; the local weights keep the difference, and send it with the next update
@@ -33,17 +34,18 @@ Use it when the model is too large for `gossip` to exchange often.
 # 2. Work along a history only grows. A record adds no more than members have signed for, and a branch no
 #    more than its author has trained.
 # 3. Nobody leaves weights for their ancestor, or for less work. The exceptions are undoing the last few
-#    records of a lost leader; a rollback, from spoilt weights or on the founder's order; and a call from a
-#    member that has found the work unproven.
+#    records of a lost leader; a rollback, from spoilt weights, from refused provisional work or on the
+#    founder's order; and a call from a member that has found the work unproven.
 # 4. A piece lives until every effect that names it has been answered.
 # 5. Nobody trains while it looks for newer weights, or downloads those of a trusted member.
+# 6. No update of a member that waits for its standing is in an honest aggregator's mean.
 #
 # `tests/sim/history_stories.py` tests three more after every story.
 #
-# 6. Members that reach each other have one history within a few cycles, and say so until they have. A
+# 7. Members that reach each other have one history within a few cycles, and say so until they have. A
 #    newcomer begins none beside a trusted member.
-# 7. Work is said to have reached a server only if a server has the history that it went into.
-# 8. Only a member whose own steps may do harm goes on probation.
+# 8. Work is said to have reached a server only if a server has the history that it went into.
+# 9. Only a member whose own steps may do harm goes on probation, or one that judges provisional work.
 #
 # A member's states. `history/following.py` has one method for entering each.
 #
@@ -67,6 +69,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     memory.py                   what a checkpoint keeps
 #     steps.py                    the next steps, with their batch and learning rate
 #     recovery.py                 a member finds out why its loss has risen; see state/health.py
+#     confirming.py               a judge decides on provisional work
 #     alarm.py                    which rise is worth looking into
 #     backoff.py                  the learning rate after a divergence
 #     config.py                   the settings, and the outer rate and momentum
@@ -80,6 +83,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #       when the swarm is split            rivals.py
 #       what a leader does                 leader.py, pace.py, tally.py, ending.py
 #       when more come than planned        surplus.py, places.py, rations.py
+#       whose updates count                seating.py, with ../state/standings.py; provisional.py
 #       what members check in a record     checks.py, limits.py, audits.py
 #       when another history is believed   evidence.py
 #       when weights are spoilt            losses.py, with the limits in ../state/rises.py

@@ -228,7 +228,9 @@ class Aggregator:
         proof = Proof(record.round, mean, own.update if own else None, own.examples if own else 0, carried)
         remember(self._proofs, record.round, proof, member.proof_rounds)
         arrived = {peer: part.delivery for peer, part in duty.parts.items()}
-        self._judge.on_mean(record, record.slices[duty.index].span, arrived)
+        self._judge.on_mean(
+            record, record.slices[duty.index].span, arrived, set(senders) - {senders[at] for at in used}
+        )
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
         late = sum(duty.updates[peer] is UpdateState.DOWNLOADING for peer in record.weighed)

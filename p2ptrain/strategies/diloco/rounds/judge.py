@@ -7,7 +7,7 @@ a step, so a verdict needs several. Each also scores the judge's own update: if 
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
@@ -24,6 +24,7 @@ from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record, SpotVerdict, SpotVerdicts
 from p2ptrain.strategies.diloco.rounds.sightings import Delivery, Seen, Sightings
 from p2ptrain.strategies.diloco.state.member import Member
+from p2ptrain.strategies.diloco.state.standings import WAIT_CYCLES
 
 SHARE = 0.02
 PASSED_SHARE = 0.005
@@ -49,6 +50,10 @@ CYCLES_MAX = 4
 CHECKS_PER_CYCLE = 8
 """The pause between routine checks grows by a cycle with every few, up to a limit: each needs shards."""
 
+VERDICT_GRADIENTS = 4 * EXAMPLES
+RUN_SHARE = 0.05
+"""Members wait for so many gradients, with the controls, if their work keeps or they lose little by it."""
+
 PATIENCE_S: Seconds = 600.0
 ASK_AGAIN_S: Seconds = 1.0
 """A check is repeated until its shards are here, or is given up."""
@@ -73,6 +78,7 @@ class Case:
     judged: int = 0
     checked: int = 0
     drawn: int = 0
+    is_left_out: bool = False
 
 
 class Check(NamedTuple):
@@ -118,13 +124,25 @@ class Judge:
             self._tell(record.members)
         is_passed_over = record.slices and self._ctx.me in record.weighed and not has_slice
         self._without_slice = self._without_slice + 1 if is_passed_over else 0
-        # Nobody waits for a judge that would need many cycles for one verdict.
-        is_slow = EXAMPLES * member.work.step_s > member.fragments * record.round_s * member.work.batch
         is_idle = self._without_slice > 2 * member.fragments
-        member.judges = member.can_check and not (self._is_blind or is_slow or is_idle)
+        member.judges = member.can_check and not (self._is_blind or self._is_slow(record) or is_idle)
 
-    def on_mean(self, record: Record, span: Span, arrived: Mapping[PeerId, Delivery]) -> None:
-        """Note what has come for this member's slice of a round."""
+    def _is_slow(self, record: Record) -> bool:
+        """Return whether a verdict takes so long here that those who wait for it would lose much work."""
+        member, plan = self._member, self._ctx.manifest.plan
+        people = plan.people if plan and plan.people and member.goal_work else 1
+        run_s = member.goal / people * member.work.step_s or math.inf
+        patience_s = max(WAIT_CYCLES * member.fragments * record.round_s, min(PATIENCE_S, RUN_SHARE * run_s))
+        return VERDICT_GRADIENTS * member.work.step_s / member.work.batch > patience_s
+
+    def on_mean(
+        self,
+        record: Record,
+        span: Span,
+        arrived: Mapping[PeerId, Delivery],
+        left_out: Collection[PeerId] = (),
+    ) -> None:
+        """Note what has come for this member's slice of a round, and whose direction its mean has refused."""
         ctx = self._ctx
         if not self._member.can_check:
             return
@@ -143,6 +161,7 @@ class Judge:
         seen = self._sightings.add(record.round, span, arrived, set(judged))
         for peer, one in seen.sightings.items():
             self._open(peer, one.delivery.samples)
+            self._cases[peer].is_left_out = peer in left_out
         self._vouch([peer for peer in seen.sightings if self._claim(peer, seen)])
         self._go_on()
 
@@ -239,8 +258,8 @@ class Judge:
             self._begin(chosen if own is None or is_sure else [*chosen, own], is_urgent=bool(urgent))
 
     def _is_suspect(self, peer: PeerId) -> bool:
-        passing = self._cases[peer].passing
-        return passing.passes is False or passing.is_doubtful
+        case = self._cases[peer]
+        return case.is_left_out or case.passing.passes is False or case.passing.is_doubtful
 
     @property
     def _examples(self) -> int:
@@ -311,7 +330,8 @@ class Judge:
         judged = [
             one.peer for one in claims if one.peer in scores and self._judge(check, one, scores[one.peer])
         ]
-        said = ", ".join(f"{short(peer)} {score:.1f}" for peer, score in scores.items())
+        named = {short(peer): score for peer, score in scores.items()} | ({} if own is None else {"own": own})
+        said = ", ".join(f"{name} {score:.1f}" for name, score in named.items())
         self._out.add(Note("spot_checked", {"scores": said}))
         self._vouch(judged)
         self._tell(judged)
