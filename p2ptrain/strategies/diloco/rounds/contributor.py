@@ -31,6 +31,7 @@ REVIEW_ROUNDS = 16
 """A member looks at what has arrived after this many rounds with others."""
 
 EFFORT_MIN = 1 / 16
+VERDICT_S: Seconds = 600.0
 
 
 @dataclass
@@ -79,6 +80,7 @@ class Contributor:
         self._line_free_at: Seconds = 0.0
         self._samples_at: dict[int, int] = {}
         self._left_out = 0
+        self._unproven_since: Seconds = math.inf
         self._waits: Counter[int] = Counter()
         self.delivery = Delivery()
         self.forget_delivery()
@@ -265,8 +267,17 @@ class Contributor:
             self._on_waited(opening, record, update)
         elif examples and not is_kept:
             self.delivery.add(self._ctx.now, self._losses(opening, record, update))
-            self._add_to_review(record.covered, _share(record, update.sent), held)
+            sent = _share(record, update.sent)
+            self._add_to_review(record.covered, sent, sent if self._awaits_verdict(opening) else held)
         return None
+
+    def _awaits_verdict(self, opening: Record) -> bool:
+        """Return whether to go on sending what is left out, so that a judge can find out why."""
+        judges = opening.with_standing
+        if not judges or self._ctx.me in judges:
+            return False
+        self._unproven_since = min(self._unproven_since, self._ctx.now)
+        return self._ctx.now - self._unproven_since < VERDICT_S
 
     def _on_waited(self, opening: Record, closing: Record, update: Update) -> None:
         """Book a round in which this member's update had no weight. It may never have got to a judge."""
