@@ -94,7 +94,7 @@ def main(data: Path, tokens: str) -> None:
         )
         named = [line for line in screen_of_top(founder).splitlines() if "spot checks" in line]
         require(named and all(LIAR in line for line in named), f"`top` says {named}")
-        ended = each(homes, lambda one: one.until(lambda it: it.node.state == "finished", PATIENCE_S))
+        ended = each(homes, lambda one: one.until(lambda it: it.node.test_loss, PATIENCE_S))
         hashes = each(homes, exported_hash)
         require(len(set(hashes)) == 1, f"they export different weights: {hashes}")
     named_at = round(failing.progress.steps / failing.progress.goal, 2)

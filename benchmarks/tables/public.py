@@ -1,5 +1,7 @@
 """Tables of public swarms."""
 
+from statistics import fmean
+
 from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, latest, listed, span, table
 
@@ -60,6 +62,31 @@ def generations() -> Rows:
                 joined,
                 f"{one['missing']:,} of {one['departures']:,}",
             )
+
+
+@table
+def crowd() -> Rows:
+    yield "members", "liars", "test loss", "mean", "tokens", "share of the planned time"
+    runs: dict[tuple, dict] = {}
+    for one in stored("days.crowd"):
+        runs.setdefault((one["liars"] or "", one["members"]), {})[one["seed"]] = one
+    for (liars, members), seeds in sorted(runs.items()):
+        losses, tokens, times = ([one[key] for one in seeds.values()] for key in ("loss", "tokens", "time"))
+        mean = f"{fmean(losses):.3f}"
+        yield members, liars or "none", listed(losses, 3), mean, f"{fmean(tokens):,.0f}", listed(times)
+
+
+@table
+def spot_check() -> Rows:
+    runs: dict[str, dict[str, list[float]]] = {}
+    for one in stored("simulated.spot_check"):
+        name = one["set"].split()[0].rpartition("=")[2].rpartition("/")[2]
+        runs.setdefault(f"`{name}` after {one['before']:,} steps", {}).setdefault(one["update"], []).append(
+            one["score"]
+        )
+    updates = list(max(runs.values(), key=len))
+    yield "model", *updates
+    yield from ((run, *(listed(row.get(one, ()), 1) for one in updates)) for run, row in runs.items())
 
 
 @table

@@ -420,7 +420,8 @@ class Engine:
             board.warnings = (*split, *status.server_warnings(member, is_too_large=self._offers.is_too_large))
             return
         has_partners = following.state in (State.FOLLOWING, State.TRYING) or record is not None
-        board.kept = self._contributor.delivery.kept() if has_partners and not split else None
+        is_explained = split or self._ctx.me in board.failing
+        board.kept = self._contributor.delivery.kept() if has_partners and not is_explained else None
         apart_s = 0.0 if split else self._ctx.now - self._apart_since
         board.warnings = (*split, *status.warnings(following, apart_s))
 
