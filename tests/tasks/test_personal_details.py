@@ -335,6 +335,14 @@ COUNTS = [str(5 + 7 * at) for at in range(20)]
         ("Customer", NUMBERS, "account numbers"),
         ("Customers", [f"C{at}" for at in range(20)], "account numbers"),
         ("Customers", NAMES, "people's names"),
+        *((one, SURNAMES, "people's names") for one in ("c_first_name", "fname", "tblLastName", "lname_txt")),
+        *((one, SURNAMES, "people's names") for one in ("Фамилия", "ФИО врача", "Ім'я", "Прізвище клієнта")),
+        *((one, SURNAMES, "addresses") for one in ("Адрес", "Адрес доставки", "c_street_1")),
+        ("x", [f"ул. Тестовая, д. {at}" for at in range(20)], "addresses"),
+        *((one, NUMBERS, "phone numbers") for one in ("Номер телефона", "c_phone")),
+        ("№ счёта", NUMBERS, "account numbers"),
+        *((one, SURNAMES, "") for one in ("Имя файла", "Тип клиента", "customer segment", "file_name")),
+        *((one, COUNTS, "") for one in ("Количество клиентов", "first_name_length", "Сумма счёта")),
     ],
 )
 def test_a_column_is_known_by_its_heading_or_its_cells(heading, cells, held):

@@ -27,19 +27,32 @@ CELLS_MAX = 200
 CELL_CHARS_MAX = 200
 HEADING_CHARS_MAX = 40
 
+_ENDING = "[а-яіє]{0,3}"
+"""Of a Cyrillic word. Headings have lost their accents by then, so й reads as и."""
+
 _PERSON = (
     "customer|client|cliente|patient|employee|staff|person|owner|user|member|student|pupil|teacher|doctor"
     "|physician|nurse|driver|passenger|author|contact|sender|recipient|buyer|seller|agent|guest|tenant"
     "|landlord|manager|supervisor|donor|player|applicant|borrower|holder|payee|payer|assignee|salesperson"
     "|salesrep|rep|cust|who|kunden?|kundin|mitarbeiter|ansprechpartner|patienten|paciente|klant"
+    f"|(?:кл[иі][еє]нт|покупател|покупец|пац[иі][еє]нт|сотрудник|працівник|заказчик|получател|врач|водител"
+    f"|менеджер|пользовател|ученик|студент|владел|контакт){_ENDING}"
 )
-_NAME = "name|surname|forename|nickname|login|nom|prenom|nombre|apellidos?|nome|cognome|naam"
-_ADDRESS = "address|addr|street|adresse|anschrift|strasse|direccion|indirizzo|endereco|adres"
-_PHONE = "(?:tele)?phone|tel|telefono?e?|mobile?|movil|cell|handy|fax|whatsapp|msisdn"
+_NAME_PART = (
+    "(?:first|last|full|given|family|middle|maiden|sur|fore|vor|nach|[flm])name|prenom|apellidos?|cognome"
+    f"|(?:фамили|прізвищ|презим|отчеств){_ENDING}|фио|піб|побатькові"
+)
+_NAME = f"name|{_NAME_PART}|nickname|login|nom|nombre|nome|naam|имя|імя|име|логин"
+_ADDRESS = (
+    "address|addr|street|adresse|anschrift|strasse|direccion|indirizzo|endereco|adres"
+    f"|(?:адрес|в?улиц){_ENDING}"
+)
+_PHONE = f"(?:tele)?phone|tel|telefono?e?|mobile?|movil|cell|handy|fax|whatsapp|msisdn|тел|телефон{_ENDING}"
 _ACCOUNT = (
     "account|acct|acc|iban|card|ssn|socialsecurity|passport|licen[cs]e|policy|konto|compte|cuenta|tax(?!$)"
+    f"|(?:счет|рахун|паспорт|карт){_ENDING}|снилс|инн"
 )
-_NUMBER = "id|no|nr|num|number|nummer|numero|code|ref"
+_NUMBER = "id|no|nr|num|number|nummer|numero|code|ref|номер|код"
 _BESIDE = (
     "first|last|full|given|family|middle|maiden|display|vor|nach|home|work|office|primary|emergency|billing"
     "|shipping|delivery|mailing|postal|line|bank|credit|debit|created|sold|assigned|by|to|of|de|du|del|s"
@@ -49,7 +62,9 @@ _THING = (
     "|location|neighbou?rhood|station|airport|store|shop|branch|team|club|school|university|company|employer"
     "|title|occupation|role|position|department|course|subject|major|category|type|class|kind|species|breed"
     "|colou?r|status|plan|method|reason|diagnosis|condition|drug|genre|industry|sector|origin|destination"
-    "|produkt|stadt|^car|^job"
+    "|produkt|stadt|^car|^job|file|event|project|campaign|game|movie|film|book|song|app|domain|month|day"
+    f"|^(?:товар|продукт|город|міст|стран|регион|магазин|компани|фаил|тип|вид|категори|статус|модел|марк"
+    f"|должност|отдел|склад){_ENDING}"
 )
 _ROLE = (
     "holder|giver|keeper|worker|carer|technician|engineer|mechanic|assistant|officer|director|lead|leader|coach"
@@ -63,6 +78,7 @@ _SAYS_NOTHING = re.compile(f"(?:{_OF_ANYTHING})s?")
 """Of a heading's main word. In a compound such as `cardholder`, the last part decides."""
 
 _COUNTS = re.compile(rf"(?:no|nr|num|number) of .*|(?:.* |[a-z]*(?:of|num))?(?:{_PERSON}|cell)s")
+_MEASURES = re.compile(f"count|total|amount|length|share|(?:количеств|кількіст|числ|сумм){_ENDING}")
 _AMOUNT = re.compile(
     r"(?:[A-Za-z ]+ than |[<>=~ ]*)(?!0\d)\d[\d,.' ]*(?:(?:[-\u2013]|to )[\d,. ]+)?\+?[a-z ]*"
 )
@@ -75,7 +91,9 @@ def _heading(core: str) -> re.Pattern[str]:
 
 
 _NAMES_PEOPLE = _heading(f"{_PERSON}|{_NAME}")
-_NAMES_PART = re.compile("(?:first|last|full|given|family|sur|fore|vor|nach)name")
+_NAMES_PART = re.compile(_NAME_PART)
+_IS_KNOWN = re.compile(f"(?:{_PERSON}|{_NAME}|{_ADDRESS}|{_PHONE}|{_ACCOUNT}|{_NUMBER}|{_BESIDE}){{1,3}}")
+_SPEAKS_ALONE = re.compile(f"{_NAME_PART}|{_ADDRESS}|{_PHONE}|имя|імя")
 _NAMES_ADDRESSES = _heading(_ADDRESS)
 _NAMES_PHONES = _heading(_PHONE)
 _NAMES_ACCOUNTS = _heading(_ACCOUNT)
@@ -86,6 +104,7 @@ _STREET = re.compile(
     r"|(?:stra(?:ss|ß)e|str\.|weg|platz|gasse|allee|straat|laan|gatan|vej) ?\d"
     r"|\d,? (?:rue|avenue|boulevard|chemin) "
     r"|^(?:calle|avenida|via|piazza|rua|ul\.) \D+\d"
+    r"|\b(?:в?ул\.|в?улиц[ая]|просп|пр-т|пер\.|пров\.) ?\D+\d"
     r"|\bp\.? ?o\.? box \d",
     re.IGNORECASE,
 )
@@ -108,13 +127,28 @@ def identifies(heading: str, cells: Sequence[str], categories: Sequence[str] = (
     cells = [one.strip()[:CELL_CHARS_MAX] for one in cells[:CELLS_MAX] if one.strip()]
     words = _words(heading)
     is_text = bool(categories)
-    held = "" if _is_count(words, cells, is_text=is_text) else _by_heading(words, cells, is_text=is_text)
-    return held or _by_cells(_main_word(words), cells, categories)
+    if _is_count(words, cells, is_text=is_text):
+        return _by_cells(_main_word(words), cells, categories)
+    held = _by_heading(words, cells, is_text=is_text) or _by_cells(_main_word(words), cells, categories)
+    return held or _by_heading(_personal_words(words), cells, is_text=is_text)
+
+
+def _personal_words(words: Sequence[str]) -> list[str]:
+    """Return a heading without its unknown words, or nothing if those are what it is about.
+
+    They are if they name a thing or a count, or follow a word such as `customer`, as in `customer segment`.
+    """
+    known = [one for one in words if _IS_KNOWN.fullmatch(one)]
+    others = [one for one in words if one not in known]
+    if not known or any(_IS_THING.search(one) or _MEASURES.fullmatch(one) for one in others):
+        return []
+    return known if words[-1] in known or _SPEAKS_ALONE.search("".join(known)) else []
 
 
 def _words(heading: str) -> list[str]:
     """Return a heading's words, also those of `camelCase`, in lower case and without accents."""
-    spaced = re.sub("(?<=[a-z])(?=[A-Z])", " ", heading[: 2 * HEADING_CHARS_MAX]).replace("#", " no ")
+    spaced = re.sub("(?<=[a-z])(?=[A-Z])", " ", heading[: 2 * HEADING_CHARS_MAX])
+    spaced = re.sub("[#№]", " no ", re.sub("(?<=[мМ])['’ʼ]", "", spaced))
     letters = unicodedata.normalize("NFKD", spaced.casefold())
     return re.findall(r"[^\W\d_]+", "".join(one for one in letters if not unicodedata.combining(one)))
 
