@@ -82,6 +82,8 @@ class Handler(BaseHTTPRequestHandler):
                 {"type": "file", "path": one, "oid": "a" * 40, "size": 1} for one in hub.models[listed[1]]
             ]
             return self.reply(200, body=json.dumps(entries))
+        if (name := url.path.removeprefix("/api/models/")) in hub.private:
+            return self.reply(200, body=json.dumps({"id": name, "private": hub.private[name]}))
         hub.tokens_seen += "Authorization" in self.headers and not url.path.startswith("/api/models/")
         found = re.fullmatch(
             r"/(api/datasets|datasets|cdn)/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)/?(.*))?", url.path

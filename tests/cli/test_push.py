@@ -60,3 +60,15 @@ def test_a_private_model_goes_public_only_after_a_warning(hub, export):
     assert (declined.code != 0, "has read private files" in declined.err, hub.models) == (True, True, {})
     assert "has read private files" in export(*words).err  # a script goes on
     assert hub.private == {"us/tales": False}
+
+
+def test_a_private_model_is_not_put_into_a_repository_that_is_public(hub, export):
+    hub.models["us/tales"], hub.private["us/tales"] = {}, False
+    refused = export("--as=transformers", "--push=us/tales")
+    assert (refused.code != 0, "us/tales is public" in refused.err, hub.models["us/tales"]) == (
+        True,
+        True,
+        {},
+    )
+    assert export("--as=transformers", "--push=us/tales", "--public").code == 0
+    assert hub.models["us/tales"]

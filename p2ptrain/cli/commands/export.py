@@ -55,7 +55,7 @@ DEFAULT_OUTPUT = "model.safetensors"
     help="Write a folder for this library; gguf is for Ollama and llama.cpp.",
 )
 @click.option("--push", "repository", metavar="OWNER/NAME", help="Also upload the folder to Hugging Face.")
-@click.option("--public", is_flag=True, help="Make the repository public, if --push creates it.")
+@click.option("--public", is_flag=True, help="Let --push create or fill a public repository.")
 @click.option("--licence", "--license", default="", help="For the model card; by default that of `publish`.")
 @click.option("--about", default="", help="A description for the model card; by default that of `publish`.")
 @click.option("--last", is_flag=True, help="Take this computer's last weights, even if others are better.")
@@ -95,10 +95,12 @@ def export(
         check_possible(folder)
     if form == "state_dict" and out != DEFAULT_OUTPUT and out.endswith(".safetensors"):
         form = None
+    is_secret = consent.is_private(find_swarm(home, swarm))
     if repository is not None:
         check_can_push(repository)
-        if consent.is_private(find_swarm(home, swarm)):
-            _ask_before_upload(is_public=public, yes=yes)
+        if public and is_secret:
+            warn("this model has read private files, and with --public anyone can find out what they hold")
+            confirm("Upload it in public?", yes or not sys.stdin.isatty())
         is_timm = manifest.task == "pictures" and manifest.task_config.get("model")
         form = form or ("transformers" if manifest.task == "text" else "timm" if is_timm else "state_dict")
     path = parse_path("model" if form and out == DEFAULT_OUTPUT else out)
@@ -112,7 +114,9 @@ def export(
         if form.startswith("gguf"):
             say(f"to run it, in {path}: {LOADING[form]}")
         if repository:
-            address = push(files, repository, outdated_files(form).fullmatch, is_public=public)
+            address = push(
+                files, repository, outdated_files(form).fullmatch, is_public=public, is_secret=is_secret
+            )
             say(
                 f"uploaded to {address}"
                 + ("" if public else "; a new repository is private without --public")
@@ -161,15 +165,6 @@ def export(
     click.echo(f"{path if form else out}: step {result.step:,}, test {_figure(result, measured)}")
     for caveat in measured.caveats if measured else ():
         warn(caveat)
-
-
-def _ask_before_upload(*, is_public: bool, yes: bool) -> None:
-    """A script without a terminal goes on."""
-    warn("this model has read private files, and can reveal what members' files hold")
-    if not is_public:
-        return warn("if the repository exists and is public, anyone gets it")
-    warn("with --public, anyone can download it, and that cannot be undone; ask the other members first")
-    return confirm("Upload it in public?", yes or not sys.stdin.isatty())
 
 
 def _figure(result: TrainedModel, measured: Evaluation | None) -> str:

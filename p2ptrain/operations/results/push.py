@@ -25,14 +25,29 @@ def check_can_push(repository: str) -> None:
         raise ConfigError("you are not logged in to Hugging Face", LOG_IN)
 
 
-def push(files: list[Path], repository: str, is_outdated: Callable[[str], object], *, is_public: bool) -> str:
-    """Upload these files in one commit, which deletes outdated ones. Return the model's address."""
+def push(
+    files: list[Path],
+    repository: str,
+    is_outdated: Callable[[str], object],
+    *,
+    is_public: bool,
+    is_secret: bool,
+) -> str:
+    """Upload these files in one commit, which deletes outdated ones. Return the model's address.
+
+    A model that `is_secret` goes into a public repository only if that was asked for.
+    """
     from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi
 
     proxies.prepare()
     api, names = HfApi(), {one.name for one in files}
     with _explained(repository, files[0].parent), status_line_hidden():  # the library draws its own bars
         address = api.create_repo(repository, private=not is_public, exist_ok=True)
+        if is_secret and not (is_public or api.model_info(repository).private):
+            raise ConfigError(
+                f"{repository} is public, and this model has read private files",
+                f"name a private or a new repository, or add --public; the export is in {files[0].parent}",
+            )
         old = [one for one in api.list_repo_files(repository) if one not in names and is_outdated(one)]
         changes: list[Any] = [
             *(CommitOperationAdd(one.name, one) for one in files),
@@ -46,6 +61,8 @@ def push(files: list[Path], repository: str, is_outdated: Callable[[str], object
 def _explained(repository: str, folder: Path) -> Iterator[None]:
     try:
         yield
+    except P2PTrainError:
+        raise
     except Exception as error:  # huggingface_hub lets its HTTP client's errors through
         status = getattr(getattr(error, "response", None), "status_code", 0)
         why = clean(str(getattr(error, "server_message", "") or error), 300)
