@@ -97,6 +97,22 @@ def test_a_new_swarm_learns_from_all_unless_told_otherwise(home, tmp_path, optio
     assert home.folder.manifest().learns_from_all == learns_from_all
 
 
+@pytest.mark.parametrize("strategy", ["restart", "polytope"])
+def test_a_search_is_refused_for_different_files(home, tmp_path, strategy):
+    create = (
+        "swarm",
+        "create",
+        "--task=text",
+        "--data",
+        write_story(tmp_path / "a.txt"),
+        "--strategy",
+        strategy,
+    )
+    refused = home.call(*create)
+    assert (refused.code != 0, "--objective own" in refused.err) == (True, True)
+    succeeds(home, *create, "--set=data=same")
+
+
 def test_a_strategy_that_cannot_learn_from_all_says_so(home):
     create = "swarm", "create", "--task", "digits", "--parts", "4", "--strategy", "allreduce"
     assert "judge weights by their own data" in succeeds(home, *create, "--skew", "0.1").err

@@ -94,6 +94,7 @@ def draft_swarm(
             manifest = with_safe_momentum(with_steps(derive(manifest, own, plan), epochs))
         finally:
             swarm_files.use("")
+        _refuse_if_it_cannot_pool(manifest)
         if manifest.only_solves:
             manifest = replace(manifest, steps=0)
         if manifest.task == "table" and not (has_goal or manifest.steps):
@@ -106,6 +107,15 @@ def draft_swarm(
         folder.save_own_data(own)
         data_stamp.save(folder)
     return folder
+
+
+def _refuse_if_it_cannot_pool(manifest: Manifest) -> None:
+    is_search = manifest.strategy in ("restart", "polytope")
+    if is_search and manifest.objective == "all" and manifest.has_own_data:
+        raise ConfigError(
+            f"the strategy `{manifest.strategy}` keeps one member's weights, and learns nobody else's files",
+            "use `gossip`; or add `--objective own`, or `--set data=same` if all have the same files",
+        )
 
 
 def _reading_ahead(manifest: Manifest, own: OwnData) -> AbstractContextManager[None]:
