@@ -141,8 +141,8 @@ class Config(PretrainedConfig, DialectConfig):
 
     @property
     def replacing(self) -> rules.Rules:
-        """What this member replaces. Data that is shared, or the same for all, must stay as it is."""
-        return rules.in_force() if self.data == "own" else rules.Rules()
+        """What this member replaces. Copies of the same files must stay alike."""
+        return rules.Rules() if self.data == "same" else rules.in_force()
 
     @property
     def record_reader(self) -> Reader:

@@ -55,7 +55,7 @@ def _sources(cfg: Config) -> list[Source]:
         if choice.is_on_hub:
             sources.append(_on_hub(choice.place, reader, number))
         else:
-            sources.append(_remembered(Path(choice.place), reader))
+            sources.append(_remembered(Path(choice.place), replace(reader, replacing=cfg.replacing)))
     return sources
 
 

@@ -2,15 +2,18 @@
 
 import stat
 import sys
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
 
 from p2ptrain.data.personal import rules
+from p2ptrain.data.storage import supply
 from p2ptrain.home import consent
 from p2ptrain.home.home import Home
 from p2ptrain.operations.privacy import disclosure, replacing
 from p2ptrain.planning.stage import read_anew
+from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import caches
 from tests.cli.short_runs import TINY, finishes
@@ -110,10 +113,25 @@ def test_a_membership_that_never_had_rules_gets_them(writer):
     assert rules.read(writer.folder.files) == replacing.chosen(Home(writer.home))
 
 
-def test_shared_text_is_not_changed(homes, tmp_path):
-    file = write_letters(tmp_path / "a.jsonl")
-    made = homes().call("swarm", "create", "--task=text", "--data", file, *TINY, "--share-data", "--yes")
-    assert (made.code, "replaced" in made.err) == (0, False)
+def test_shared_text_has_no_details_either(homes, tmp_path):
+    home = homes("sharer")
+    assert home.call("config", "set", "privacy.words", KIM.street).code == 0
+    letters = write_letters(tmp_path / "a.jsonl")
+    home.found("--data", letters, *TINY, "--set=field=text", "--share-data", "--yes", task="text")
+    shared = b""
+    for file in home.folder.files.iterdir():
+        with suppress(P2PTrainError):
+            shared += supply.unpack(file.read_bytes())
+    found = [one.encode() in shared for one in (KIM.name, "[email]", KIM.email, KIM.street)]
+    assert found == [True, True, False, False]
+
+
+def test_a_server_opens_a_swarm_of_private_files_only_when_told_to(shop):
+    shop.start_paused()
+    said = shop.call("publish", "--server", "127.0.0.1", "--yes", "--json").json
+    assert ("#p2pt1" in said["link"], said["invite"]) == (True, "")
+    assert shop.call("publish", "--open", "--yes").code == 0
+    assert shop.folder.swarm_state().profile.invite
 
 
 def test_a_backup_has_the_rules_and_the_consent(writer, homes, tmp_path):

@@ -46,6 +46,8 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, clean, peer_text
 from p2ptrain.system.installation import extras_for, install_command, install_note, source_url
 
+DAYS, USES = 7, 20
+
 ID_CHARS_MAX = 52
 """Any longer text is taken for an invite."""
 
@@ -65,11 +67,11 @@ def invite() -> None:
     "  p2ptrain invite make friends --qr\n  p2ptrain invite --public --message"
 )
 @click.argument("name", required=False)
-@click.option("--expires", type=DURATION, default="7d", show_default=True, help="How long it is valid.")
+@click.option("--expires", type=DURATION, default=f"{DAYS}d", show_default=True, help="How long it is valid.")
 @click.option(
     "--uses",
     type=click.IntRange(1, 65535),
-    default=20,
+    default=USES,
     show_default=True,
     help="How many computers can use it.",
 )
@@ -180,6 +182,10 @@ def _create(
     if invites.notice or folder.state() != before:
         notify_daemon(home, folder)
     return created
+
+
+def usual_invite(home: Home, folder: SwarmFolder) -> Invite:
+    return _create(home, folder, *reachability(home, folder), timedelta(days=DAYS), USES, Role.MEMBER)
 
 
 def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -> str:

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import click
 from msgspec.structs import asdict, replace
 
-from p2ptrain.cli.commands.invite import invite_message
+from p2ptrain.cli.commands.invite import invite_message, usual_invite
 from p2ptrain.cli.common.consent import screen_of
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import yes_option
@@ -26,7 +26,7 @@ from p2ptrain.display import brevity
 from p2ptrain.home import consent
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder
-from p2ptrain.net.admission.invite import decode_invite
+from p2ptrain.net.admission.invite import Invite, decode_invite
 from p2ptrain.net.admission.invite_link import link_of
 from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.operations.home import daemon_status, find_swarm, notify_daemon
@@ -74,7 +74,12 @@ WATCH_S = 900.0
     default=None,
     help="Show the model's output.  [default: only if the data is public or shared]",
 )
-@click.option("--open/--invite-only", "is_open", default=None, help="Let anyone join.  [default: open]")
+@click.option(
+    "--open/--invite-only",
+    "is_open",
+    default=None,
+    help="Let anyone join.  [default: open, unless --server is added to a swarm of private files]",
+)
 @yes_option
 @json_option
 @verbose_option()
@@ -116,7 +121,10 @@ def publish_swarm(
 
 
 class Publication(NamedTuple):
-    """What the user has agreed to. `server` is as typed, and `named` is the server that is to be paired."""
+    """What the user has agreed to. `server` is as typed, and `named` is the server that is to be paired.
+
+    for_friends: the swarm stays closed, and its link is an invite that the page does not show.
+    """
 
     profile: Profile
     is_open: bool
@@ -124,6 +132,7 @@ class Publication(NamedTuple):
     named: Server | None
     starts: bool
     yes: bool
+    for_friends: bool
 
 
 def ask_to_publish(
@@ -139,8 +148,12 @@ def ask_to_publish(
     """Say what becomes public, and ask. This changes nothing. For `path`, see `screen_of`."""
     folder.need_root()
     before, known = folder.swarm_state().profile, ServerList(folder).all()
+    # Adding a server changes no audience of private files.
+    for_friends = (
+        is_open is None and bool(server) and consent.is_private(folder) and not (before and before.invite)
+    )
     if is_open is None:
-        is_open = before is None or bool(before.invite)
+        is_open = not for_friends and (before is None or bool(before.invite))
     if given.get("listed") and not is_open:
         raise click.UsageError("a listed swarm must be open to anyone; use --open.")
     profile = changed_profile(before or first_profile(folder, known), given)
@@ -161,11 +174,11 @@ def ask_to_publish(
         lines += screen_of(folder, path)
     (say if yes else warn)("\n".join(lines))
     confirm(brevity.with_more(f"Publish `{folder.title}`?"), yes)
-    return Publication(profile, is_open, server, named, starts, yes)
+    return Publication(profile, is_open, server, named, starts, yes, for_friends)
 
 
 def carry_out(home: Home, folder: SwarmFolder, wanted: Publication, json_file: str | None = None) -> None:
-    profile, is_open, server, named, starts, yes = wanted
+    profile, is_open, server, named, starts, yes, for_friends = wanted
     consent.give(folder, folder.swarm_state())
     invite = public_invite(home, folder, profile) if is_open else None
     set_profile(folder, replace(profile, invite=invite.encode() if invite else ""))
@@ -180,7 +193,8 @@ def carry_out(home: Home, folder: SwarmFolder, wanted: Publication, json_file: s
     if named is not None:
         is_watched = bool(server) and not yes and json_file is None
         named = _pair(home, folder, named, is_waiting="@" in (server or ""), is_watched=is_watched)
-    _report(home, folder, named if named and named.code else None, json_file)
+    personal = usual_invite(home, folder) if for_friends else None
+    _report(home, folder, named if named and named.code else None, json_file, personal)
 
 
 def _pair(home: Home, folder: SwarmFolder, server: Server, *, is_waiting: bool, is_watched: bool) -> Server:
@@ -211,10 +225,14 @@ def _pair(home: Home, folder: SwarmFolder, server: Server, *, is_waiting: bool, 
     return server
 
 
-def _report(home: Home, folder: SwarmFolder, unpaired: Server | None, json_file: str | None) -> None:
+def _report(
+    home: Home, folder: SwarmFolder, unpaired: Server | None, json_file: str | None, personal: Invite | None
+) -> None:
     """Print the link from the saved profile, to which the daemon may have added the server."""
     profile = folder.swarm_state().profile or Profile()
-    invite = decode_invite(profile.invite) if profile.invite else None
+    invite = decode_invite(profile.invite) if profile.invite else personal
+    if personal is not None:
+        say("only those who get this link can join; to let anyone in, run `p2ptrain publish --open`")
     if not profile.pages:
         say("for a page and links, add --server HOST, or --page URL if a server already serves one")
     if not profile.source:

@@ -70,7 +70,7 @@ HOW_TO_WATCH = "watch with `p2ptrain top`, add friends with `p2ptrain invite`; C
 @click.option("--steps", type=NATURAL, help="Steps for each member; 0: until the loss stops falling.")
 @tokens_option
 @group_flags.group_options
-@click.option("--server", metavar="[CODE@]HOST", help="Open the swarm to the public; see `p2ptrain publish`.")
+@click.option("--server", metavar="[CODE@]HOST", help="Add a server; see `p2ptrain publish`.")
 @yes_option
 @click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
 @click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>, for this run only.")

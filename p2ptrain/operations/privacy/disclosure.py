@@ -8,7 +8,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from p2ptrain.data.personal import rules
 from p2ptrain.operations.frontend import waiting
 from p2ptrain.operations.tasks.loading import load_torch
 from p2ptrain.protocol.errors import ConfigError
@@ -80,7 +79,7 @@ def _add_text(found: Disclosure, cfg: Any) -> None:
     from p2ptrain.data.personal.replacing import described
 
     found.repeated = most_repeated(reader.own_texts(cfg))
-    if cfg.data == "own" and (in_force := rules.in_force()):
+    if in_force := cfg.replacing:
         found.replaced = described(in_force, reader.replaced(cfg))
 
 
