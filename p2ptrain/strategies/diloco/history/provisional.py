@@ -140,22 +140,22 @@ class Provisional:
             return
         if self._following.state not in (State.LEADING, State.FOLLOWING):
             return  # the judge is asked again, and remembers its answer
-        if not message.is_good and (kept := self._fallback(judge, message.work)):
-            self._set(None)
-            return self._archiver.restore(kept, judge)
-        if message.is_good:
-            member.out.add(Note("confirmed", {"peer": short(judge)}))
-        else:
-            member.out.add(Note("rollback_declined", {"peer": short(judge)}))
+        catalogue = member.catalogue
+        kept = catalogue.up_to(message.work) if catalogue.archiver == self._ctx.me else None
+        if kept is not None and not message.is_good:
+            return self._on_refused(judge, kept)
+        member.out.add(Note("confirmed" if message.is_good else "rollback_declined", {"peer": short(judge)}))
         self._authors = {peer: until for peer, until in self._authors.items() if until > request.work}
         return self._set(request.work if self._authors else None)
 
-    def _fallback(self, judge: PeerId, confirmed: int) -> KeptSnapshot | None:
-        """Return the snapshot to go back to. An untrusted judge has the limits of any untrusted objector."""
-        member = self._member
-        catalogue = member.catalogue
-        kept = catalogue.up_to(confirmed) if catalogue.archiver == self._ctx.me else None
-        if kept is None or member.rank(judge):
-            return kept
+    def _on_refused(self, judge: PeerId, kept: KeptSnapshot) -> None:
+        """Go back. An untrusted judge has the limits of any untrusted objector, and another is then asked."""
+        member, catalogue = self._member, self._member.catalogue
         is_barred = member.has_ended or kept.work < catalogue.vouched_work or catalogue.was_restored(kept)
-        return None if is_barred else kept
+        if is_barred and not member.rank(judge):
+            member.out.add(Note("rollback_declined", {"peer": short(judge)}))
+            self._authors[judge] = 0
+            self._request = None
+        else:
+            self._set(None)
+            self._archiver.restore(kept, judge)
