@@ -159,7 +159,7 @@ class StepCount:
         brief = self._brief()
         if not (self._step_s and brief.trusted) or brief.is_private:
             return steps
-        known = {peer[:TAG_BYTES] for peer in (*brief.trusted, *brief.invited)}
+        known = dict.fromkeys(peer[:TAG_BYTES] for peer in (*brief.trusted, *brief.invited))
         vouched = [self._heard[peer] for peer in brief.trusted if peer in self._heard]
         capped = dict(steps)
         for member in (one for one in steps if one not in known):

@@ -197,7 +197,7 @@ class Record(Message, frozen=True):
 
     def unproven_among(self, peers: Sequence[PeerId]) -> tuple[int, ...]:
         """Return the indices of those that have no standing, if any of the others has."""
-        unproven = set(self.named_by(self.unproven))
+        unproven = dict.fromkeys(self.named_by(self.unproven))
         found = tuple(at for at, peer in enumerate(peers) if peer in unproven)
         return found if len(found) < len(peers) else ()
 
@@ -206,7 +206,7 @@ class Record(Message, frozen=True):
         return [peer for at, peer in enumerate(self.members) if number >> at & 1] if number else []
 
     def _without(self, bits: bytes) -> tuple[PeerId, ...]:
-        named = set(self.named_by(bits))
+        named = dict.fromkeys(self.named_by(bits))
         return tuple(peer for peer in self.members if peer not in named) if named else self.members
 
     @property

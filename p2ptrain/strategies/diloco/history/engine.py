@@ -474,7 +474,7 @@ class Engine:
             case messages.Wait():
                 self._resting.on_wait(peer, message)
             case messages.SpotVerdicts() if record := following.record:
-                self.member.standings.on_verdicts(peer, message.verdicts, set(record.members))
+                self.member.standings.on_verdicts(peer, message.verdicts, dict.fromkeys(record.members))
                 self.member.store()
             case messages.Holders():
                 self._offers.on_holders(peer, message)

@@ -159,8 +159,8 @@ class Offers:
         signed = witnesses(member, upstream.peer, offer, incoming.carried, upstream.own_work)
         signers = len(signed)
         own_side = self._company() or [self._ctx.me]
-        voters = set(member.standings.voters([*signed, *own_side]))
-        votes = Votes(len(voters.intersection(signed)), len(voters.intersection(own_side)))
+        voters = dict.fromkeys(member.standings.voters([*signed, *own_side]))
+        votes = Votes(*(sum(peer in voters for peer in side) for side in (signed, own_side)))
         if upstream.is_called and not (is_overruled or votes.theirs > votes.ours):
             return following.give_up(shuns=True)
         evidence = self._evidence(upstream, offer, signers, votes)

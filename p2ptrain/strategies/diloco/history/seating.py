@@ -23,7 +23,7 @@ class Seats(NamedTuple):
     failing: list[PeerId]
 
     def bits(self, peers: list[PeerId]) -> bytes:
-        named = set(peers)
+        named = dict.fromkeys(peers)
         return bits_of([at for at, peer in enumerate(self.said) if peer in named])
 
 

@@ -74,7 +74,7 @@ class Tally:
         # Work that has waited is of earlier cycles, and removes no noise from this one.
         fragment = opening.round % member.fragments
         waited = self._waited.get(fragment, {})
-        self._waited[fragment] = {peer: claims[peer][0] for peer in claims.keys() - believed.keys()}
+        self._waited[fragment] = {peer: claims[peer][0] for peer in claims if peer not in believed}
         new = [
             max(believed[peer] - waited.get(peer, 0), believed[peer] // (WAIT_CYCLES + 1), 1)
             for peer in counts

@@ -227,10 +227,9 @@ class Aggregator:
         carried = tuple(part.raw for peer, part in counted.items() if peer != me)
         proof = Proof(record.round, mean, own.update if own else None, own.examples if own else 0, carried)
         remember(self._proofs, record.round, proof, member.proof_rounds)
+        left_out = dict.fromkeys(peer for at, peer in enumerate(senders) if at not in used)
         arrived = {peer: part.delivery for peer, part in duty.parts.items()}
-        self._judge.on_mean(
-            record, record.slices[duty.index].span, arrived, set(senders) - {senders[at] for at in used}
-        )
+        self._judge.on_mean(record, record.slices[duty.index].span, arrived, left_out)
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
         late = sum(duty.updates[peer] is UpdateState.DOWNLOADING for peer in record.weighed)

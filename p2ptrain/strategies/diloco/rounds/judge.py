@@ -158,7 +158,7 @@ class Judge:
                 or (judges_all and self._member.is_visitor(peer))
             )
         ]
-        seen = self._sightings.add(record.round, span, arrived, set(judged))
+        seen = self._sightings.add(record.round, span, arrived, dict.fromkeys(judged))
         for peer, one in seen.sightings.items():
             self._open(peer, one.delivery.samples)
             self._cases[peer].is_left_out = peer in left_out
@@ -245,7 +245,7 @@ class Judge:
         own = claims.pop(ctx.me, None)
         urgent = [peer for peer in claims if self._is_urgent(peer, record)] if self._may_hurry(record) else []
         # Doubtful members that count come first. Of those that wait, the promising ones do.
-        weighed = set(record.weighed)
+        weighed = dict.fromkeys(record.weighed)
         urgent.sort(key=lambda peer: (self._is_suspect(peer) != (peer in weighed), self._cases[peer].came))
         routine = sorted(claims, key=lambda peer: self._cases[peer].checked) if is_due else []
         room = self._room(record)

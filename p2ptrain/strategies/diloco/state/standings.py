@@ -63,7 +63,10 @@ class Standings:
         me = self._ctx.me
         if record.author == me or (self.has(me) and not self.has(record.author)):
             return
-        standing, failing = set(record.with_standing), set(record.named_by(record.failing))
+        standing, failing = (
+            dict.fromkeys(record.with_standing),
+            dict.fromkeys(record.named_by(record.failing)),
+        )
         for peer in record.members:
             self._set(peer, has_passed=peer in standing, is_full=True)
             self._set_failed(peer, has_failed=peer in failing)
