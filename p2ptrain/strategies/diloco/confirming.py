@@ -4,9 +4,14 @@ A lone member's weights are noisier than a group's, and that alone can raise the
 refused only if a probation, with its low learning rate, does not heal it. `recovery.py` runs that.
 """
 
+import math
+from functools import partial
+
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.protocol.effects import Note
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.effects import Evaluate, Note
+from p2ptrain.protocol.inputs import Combined, Evaluated
+from p2ptrain.protocol.shared_effects import ReadShared
+from p2ptrain.protocol.types import SNAPSHOT, PeerId, Seconds
 from p2ptrain.strategies.diloco.history import limits
 from p2ptrain.strategies.diloco.history.engine import Engine
 from p2ptrain.strategies.diloco.history.evidence import GROWTH_MAX, least_gain
@@ -23,6 +28,8 @@ class Confirming:
         self._rounds = rounds
         self._member = rounds.member
         self._fetched = b""
+        self._is_glancing = False
+        self._doubted: tuple[PeerId, int] | None = None
         self._last: tuple[Seconds, int, Confirmation] | None = None
 
     def is_asked(self) -> bool:
@@ -34,6 +41,30 @@ class Confirming:
             if is_same and member.ctx.now - at < 2 * ASK_AGAIN_S:
                 self.answer(is_good=answer.is_good)
         return member.to_confirm is not None
+
+    def has_doubt(self) -> bool:
+        """Confirm what a single evaluation finds good. Return True once a request needs more than that."""
+        member = self._member
+        if not self.is_asked() or self._is_glancing:
+            return False
+        if self._doubted == member.to_confirm:
+            return True
+        self._is_glancing = member.has_borrowed_slot = True
+        member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
+        then = partial(self._on_glanced, member.to_confirm, member.ctx.board.changes)
+        member.out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, then)
+        return False
+
+    def _on_glanced(self, request: tuple[PeerId, int] | None, changes: int, reply: Evaluated | None) -> None:
+        member = self._member
+        self._is_glancing = False
+        if (request, changes) != (member.to_confirm, member.ctx.board.changes):
+            return
+        now = Measured(reply.losses[0] if reply else math.nan, member.history.applied.progress)
+        if not math.isfinite(now.loss) or self._is_above(now) or self.is_overstated(now):
+            self._doubted = request
+        else:
+            self.answer(is_good=True)
 
     def is_undecided(self) -> bool:
         """Return whether the weights may yet be taken back, so that they must not be this member's result."""
@@ -48,10 +79,11 @@ class Confirming:
 
     def has_risen(self, loss: Loss, now: Measured, found: Losses) -> bool:
         """Return whether a loss is above that of the confirmed weights, and not from overfitting."""
+        return self._is_above(now) and not loss.overfits(found.best)
+
+    def _is_above(self, now: Measured) -> bool:
         good = self._known() or self._lowest()
-        if good is None or loss.overfits(found.best):
-            return False
-        return has_risen(self._member.ctx.manifest, now, good, UNCONFIRMED)
+        return good is not None and has_risen(self._member.ctx.manifest, now, good, UNCONFIRMED)
 
     def is_overstated(self, shared: Measured) -> bool:
         """Return whether far more work is claimed than one member was planned to do, and no loss shows it."""
@@ -87,7 +119,7 @@ class Confirming:
         member = self._member
         if member.to_confirm is not None:
             archiver, work = member.to_confirm
-            member.to_confirm = None
+            member.to_confirm = self._doubted = None
             if not is_good:
                 member.out.add(Note("found_spoilt"))
             member.out.send(archiver, answer := Confirmation(work, is_good))

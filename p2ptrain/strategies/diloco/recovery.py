@@ -186,7 +186,7 @@ class Recovery:
             is_due = self._has_taken(self._probation, self._probation.due)
         else:
             is_due = member.health is Health.CONFIRMING and self._rounds.would_be_heard
-            is_due |= self._confirming.is_asked() and self._rounds.has_newest
+            is_due |= self._rounds.has_newest and self._confirming.has_doubt()
         if is_due:
             self._measure()
 
