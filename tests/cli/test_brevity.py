@@ -73,6 +73,7 @@ def test_the_questions_of_the_founder_and_a_friend(pc, homes, typed, tmp_path):
     assert words(shown).count("replaced") == 1
     founder.type("y\n")
     founder.expect("published")
+    assert pc.call("publish", "--open", "--yes").code == 0
 
     friend = typed(homes("friend"), "join", pc.invite(), "--data", theirs)
     shown = screen(friend, "Join")

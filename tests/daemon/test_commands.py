@@ -83,7 +83,7 @@ def test_a_ban_closes_the_connection_and_survives_a_restart(pair: Pair) -> None:
     short = first.now().node.peers[0].short
     assert first.call("peers", "ban", short).code == 0
     second.until(lambda status: not connected(status), "it is still connected")
-    banned = first.now().node.peers[0]
+    banned = first.until(lambda status: not connected(status), "it shows a connection").node.peers[0]
     assert (banned.connected, banned.banned, banned.loss) == (False, True, None)
     assert first.terminate() == 0
     assert "is called x here" in first.call("peers", "alias", short, "x").err  # also without a daemon
