@@ -84,9 +84,9 @@ class HasGroups:
         """Whether a first reading holds out whole groups. Members with the same files must agree on that."""
         return self.data != "same" or bool(self.groups) or not self.schema
 
-    def pinned_groups(self, *, are_held: bool) -> dict[str, str]:
+    def pinned_groups(self, default: str, *, are_held: bool) -> dict[str, str]:
         """Return the setting for a new swarm's manifest, if its members must agree on that."""
-        return {"groups": "auto"} if are_held and self.data == "same" and not self.groups else {}
+        return {"groups": default} if are_held and self.data == "same" and not self.groups else {}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -78,5 +78,5 @@ def worth(card: Scorecard | None) -> str:
     if lead > CLEAR_ERRORS * error:
         return f"joining helped on your own test data: {figures}"
     if lead < -CLEAR_ERRORS * error:
-        return f"joining did not help on your own test data: {figures}; try `export --personal`"
+        return f"joining did not help on your own test data: {figures}"
     return f"joining did not measurably help on your own test data: {figures}"

@@ -28,7 +28,7 @@ consent           for which audience the user has agreed to train on private fil
 head/, withdrawn  the members' summaries for a solved head, see `summaries.py`
 met-late          the members for whom the run was lengthened, see `late_meeting.py`
 checkpoint/       where training resumes from
-personal          the weights of `--personal`, which are never sent
+personal*         the member's own weights, which are never sent
 journal           the last run's inputs, for `p2ptrain replay`
 history.sqlite    the training history, see `history.py`
 progress.json     the measured pace and the last sample, see `progress.py`
@@ -440,7 +440,7 @@ class SwarmFolder:
             shutil.rmtree(folder, ignore_errors=True)
         for path in [
             one
-            for name in ("journal*", "history.*", "snapshots", "result", "personal")
+            for name in ("journal*", "history.*", "snapshots", "result", "personal*")
             for one in self.path.glob(name)
         ]:
             path.unlink(missing_ok=True)

@@ -88,6 +88,10 @@ class Membership:
             self._trainers = self._members, tuple(filter(self.trains, self._members.order))
         return self._trainers[1]
 
+    @property
+    def has_server(self) -> bool:
+        return bool(self._bootstraps)
+
     def trains(self, peer: PeerId) -> bool:
         """Return True unless the member is known to be a server."""
         return peer not in self._bootstraps

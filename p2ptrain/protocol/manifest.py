@@ -243,8 +243,14 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.task == "text" and self.has_own_data and self.task_config.get("combine") is True
 
     @property
+    def summarises_rows(self) -> bool:
+        """Whether tables leave summaries, in case their owners never meet; see `node/ending/apart.py`."""
+        is_pooled = self.task == "table" and self.learns_from_all and not self.has_history
+        return is_pooled and self.has_own_data and bool(self.task_config.get("cluster_min"))
+
+    @property
     def has_summaries(self) -> bool:
-        return self.solves_head or self.combines_adapters
+        return self.solves_head or self.combines_adapters or self.summarises_rows
 
     @property
     def runs_no_strategy(self) -> bool:

@@ -28,6 +28,12 @@ DIRECTIONS_MAX = 64
 CLASS_MIN = 3
 """The mean of one picture is that picture's features, and whoever has one of two can work out the other."""
 
+TABLE_BYTES_MAX = 16 * limits.MIB
+"""The largest summary of a table. That of the usual network with 10,000 inputs takes 9 MB."""
+
+ONLY_SUMMARIES = 1
+"""A command that allows a fetch so few bytes wants no weights."""
+
 ABSENT_SHOWN = 8
 
 

@@ -9,11 +9,13 @@ from typing import Any, NamedTuple
 import torch
 from msgspec.structs import replace
 from torch import Tensor
+from torch.utils.data import TensorDataset
 
 from p2ptrain.protocol.effects import Train
+from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.trainer import interruption
 from p2ptrain.trainer.activity import doing
-from p2ptrain.trainer.data.loader import Splits
+from p2ptrain.trainer.data.loader import BatchLoader, Selection, Splits
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
@@ -28,6 +30,9 @@ PERSONAL_RATE = 0.5
 
 PERSONAL_SHARE, PERSONAL_STEPS = 0.25, 100
 """It takes this share of a table's usual steps, or so many for other tasks."""
+
+NEWEST_JUDGES, NEWEST_TIMES = 5, 2
+"""Of the newest rows, one in the first figure is held out. The others count so many times."""
 
 ALONE_STEPS = 2000
 """For a table's swarm whose settings name no usual steps."""
@@ -52,9 +57,30 @@ def personal(task: Task, cfg: Any, setup: Setup, splits: Splits, common: Tensor)
     return _train(trainer, task, cfg, splits, steps, "training on your own files")
 
 
+def with_newest(task: Task, cfg: Any, setup: Setup, splits: Splits, weights: Tensor) -> Outcome:
+    """Train a table's model on from these weights, on its test rows too. Some of those choose the step."""
+
+    def selection(*parts: Any) -> Selection:
+        rows = TensorDataset(*map(torch.cat, zip(*parts, strict=True)))
+        return Selection(BatchLoader(rows, weights.device), torch.arange(len(rows)))
+
+    is_judge = torch.arange(len(splits.test)) % NEWEST_JUDGES == 0
+    judges, newest = (splits.test.take(one.nonzero()[:, 0]) for one in (is_judge, ~is_judge))
+    validation = splits.validation.take(slice(None))
+    if cfg.data == SHARED:  # every member has the held-out rows, and few have all others
+        mixed = selection(validation, newest), selection(judges)
+    else:
+        mixed = (
+            selection(splits.training.take(slice(None)), *[newest] * NEWEST_TIMES),
+            selection(validation, judges),
+        )
+    alike = replace(setup, peer_seed=0, slot=0)  # members with the same rows get the same weights
+    return personal(task, cfg, alike, splits._replace(training=mixed[0], validation=mixed[1]), weights)
+
+
 def alone(task: Task, cfg: Any, setup: Setup, splits: Splits, device: torch.device) -> Outcome:
     """Train a table's network from its first weights, as if nobody else had joined."""
-    steps = cfg.usual_steps or ALONE_STEPS
+    steps = min(filter(None, (setup.steps, cfg.usual_steps or ALONE_STEPS)))
     trainer = _trainer(task, cfg, replace(setup, steps=steps), splits, device)
     return _train(trainer, task, cfg, splits, steps, "training on your files alone, to compare")
 

@@ -130,7 +130,7 @@ class Engine:
             self.weights.usual_norm = self._columns.usual_norm
         self._head: HeadSolver | None = None
         if parts.head is not None and isinstance(self._trainer, Trainer):
-            solver = AdapterSolver if setup.task == "text" else HeadSolver
+            solver = HeadSolver if setup.task == "pictures" else AdapterSolver
             self._head = solver(parts.head, self._trainer, self.weights, summaries())
         self._memory = b""
         self.notices, self.sentence = parts.notices, parts.sentence

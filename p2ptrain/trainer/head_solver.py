@@ -123,12 +123,12 @@ class HeadSolver:
 
 
 class AdapterSolver(HeadSolver):
-    """The same for an adapter. A second copy of its base may not fit, so it uses the trainer's model.
+    """The same for an adapter or a table, whose summary holds the trainer's own weights.
 
     Build it before a checkpoint is loaded.
     """
 
-    _DOING = "summarising your adapter"
+    _DOING = "summarising what it has learnt"
 
     def __init__(self, head: Head, trainer: Trainer, weights: WeightStore, summaries: BlobStorage) -> None:
         super().__init__(head, trainer, weights, summaries)

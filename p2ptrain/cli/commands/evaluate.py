@@ -94,7 +94,7 @@ def evaluate(
     model: str | None = None,
     beside: tuple[str, ...] = (),
     context: int | None = None,
-    personal: bool = False,
+    personal: bool | None = None,
 ) -> None:
     """Evaluate SWARM's local weights, or weights from a file, on the task's data.
 
@@ -125,7 +125,16 @@ def evaluate(
         say("this is the script's last evaluation, on its held-out data")
         metrics = _metrics(script, "validation", measured)
     else:
-        result = load_model(home, swarm, task, task_set, weights, device, personal=personal)
+        result = load_model(
+            home,
+            swarm,
+            task,
+            task_set,
+            weights,
+            device,
+            personal=personal,
+            learns_newest=bool(data) and not has_split,
+        )
         if (beside or context) and result.task.name != "text":
             raise ConfigError("--beside and --context need the task `text`", "leave them out")
         has_file = data and is_file_task(result.setup.task) and not (task and folders.hub_data())

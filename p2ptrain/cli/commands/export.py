@@ -28,7 +28,7 @@ from p2ptrain.operations.results.exporting import (
 )
 from p2ptrain.operations.results.model_card import LOADING, Card
 from p2ptrain.operations.results.models import attached_result, spare_device
-from p2ptrain.operations.results.personal import check_possible, make_personal
+from p2ptrain.operations.results.personal import adapt, check_possible, learn_newest
 from p2ptrain.operations.results.push import check_can_push, push
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.trainer.data.folders import parse_path
@@ -81,7 +81,7 @@ def export(
     stage: int | None = None,
     snapshot: str | None = None,
     yes: bool = False,
-    personal: bool = False,
+    personal: bool | None = None,
 ) -> None:
     """Export SWARM's model as safetensors, with a JSON model card.
 
@@ -134,8 +134,9 @@ def export(
     result, history["weights"] = weights_to_export(
         home, folder, spare_device(home, device), snapshot, last=last
     )
-    if personal:
-        history["weights"] = make_personal(folder, result)
+    if personal is None and (last or stage or snapshot):
+        personal = False
+    history["weights"] = adapt(folder, result, personal) or history["weights"]
     say(f"exporting {history['weights']}")
     measured, reason = None, ""
     try:
@@ -146,6 +147,9 @@ def export(
         say(f"the weights could not be evaluated: {reason}")
     if measured is not None:
         say(f"evaluated on {measured.examples:,} test examples")
+    if personal is not False and (words := learn_newest(folder, result)):
+        say(f"it is a model {words}")
+        history["weights"] += f", {words}"
     extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
     samples = None if snapshot else samples_at(folder, result.step or 0)
     if form:

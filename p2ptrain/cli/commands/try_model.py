@@ -66,7 +66,7 @@ def try_(
     weights: str | None,
     device: str,
     out: str | None = None,
-    personal: bool = False,
+    personal: bool | None = None,
     sort: str | None = None,
 ) -> None:
     """Try the model on PROMPT: the start of a text, images or folders of them, a row or a whole table.
@@ -88,7 +88,14 @@ def try_(
         sample, is_language_model = running_sampler(home, folder, device), True
     else:
         result = load_model(
-            home, swarm, task, task_set, weights, spare_device(home, device), personal=personal
+            home,
+            swarm,
+            task,
+            task_set,
+            weights,
+            spare_device(home, device),
+            personal=personal,
+            learns_newest=True,
         )
         if result.setup.task == "pictures" and is_file_task("pictures"):
             return _try_pictures(result, words[1:] if swarm else words, out, sort)

@@ -211,5 +211,7 @@ def with_steps(manifest: Manifest, epochs: int | None) -> Manifest:
 
 
 personal_option = click.option(
-    "--personal", is_flag=True, help="First train briefly on your own files, if that helps. Nothing is sent."
+    "--personal/--common",
+    default=None,
+    help="First train briefly on your own files, or take the swarm's model as it is. Nothing is sent.",
 )

@@ -1,6 +1,7 @@
 """Members that must be online together to learn from each other's files: who has not met whom."""
 
 from p2ptrain.coordination.contract import Context
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds, plural
 
 RETURN_S: Seconds = 600.0
@@ -12,6 +13,16 @@ RULE = (
 TUNING_RULE = (
     "members fine-tune the model only while they are online together; a server carries only the head"
 )
+
+
+SERVER_RULE = "with a server, members can come at different times; without one, they must be online together"
+
+
+def rule_of(manifest: Manifest) -> str:
+    """Say when members with their own files must be online together."""
+    if manifest.summarises_rows or not manifest.needs_meeting:
+        return SERVER_RULE
+    return TUNING_RULE if manifest.solves_head else RULE
 
 
 def _has_trained_alone(ctx: Context, peer: PeerId) -> bool:
@@ -34,7 +45,9 @@ def apart_warning(ctx: Context, *, has_finished: bool) -> str:
     membership = ctx.membership
     if not ctx.manifest.needs_meeting or len(membership.members) == 1:
         return ""
-    rule = TUNING_RULE if ctx.manifest.solves_head else RULE
+    if ctx.manifest.summarises_rows and membership.has_server:
+        return ""
+    rule = rule_of(ctx.manifest)
     others = [peer for peer in membership.trainers if peer != ctx.me and ctx.trusts(peer)]
     away = [peer for peer in others if not membership.reachable(peer, ctx.now)]
     if len(away) == len(others) and (not has_finished or _has_trained_alone(ctx, ctx.me)):

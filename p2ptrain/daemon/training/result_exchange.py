@@ -29,6 +29,7 @@ from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Offer, Piece, Report, decode
 from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.summaries import ONLY_SUMMARIES
 from p2ptrain.protocol.types import PeerId, Seconds, short
 
 PATH = "/result"
@@ -124,7 +125,9 @@ class ResultExchange:
 
     async def _fetch(self, bytes_max: int) -> Literal["fetched", "current", "unanswered"]:
         if self.summaries is not None:  # the command solves the head from them
-            return "current" if await self.summaries.catch_up(ANSWER_S + WRITING_S) else "unanswered"
+            has_answered = await self.summaries.catch_up(ANSWER_S + WRITING_S)
+            if bytes_max == ONLY_SUMMARIES:
+                return "current" if has_answered else "unanswered"
         answers = await self._gather()
         own = self._standing()
         earlier = home_result.accepted(self._parts.folder, self._file.stored.result, own.work)

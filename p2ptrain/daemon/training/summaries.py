@@ -35,7 +35,13 @@ from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import PeerName, Piece, decode
 from p2ptrain.protocol.rate_limit import Buckets
-from p2ptrain.protocol.summaries import AUTHORS_MAX, Entry, adapter_bytes_max, summary_bytes_max
+from p2ptrain.protocol.summaries import (
+    AUTHORS_MAX,
+    TABLE_BYTES_MAX,
+    Entry,
+    adapter_bytes_max,
+    summary_bytes_max,
+)
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural
 
 PATH = "/head"
@@ -250,6 +256,7 @@ class SummaryExchange:
         known = {me, *node.bootstraps, *self._store.entries, *self._peers}
         missing = [peer for peer in node.members if peer not in known and not self._is_left_out(peer)]
         lacks = "the head lacks {} pictures" if self._manifest.solves_head else "the model lacks {} chats"
+        lacks = "the model may lack {} rows" if self._manifest.summarises_rows else lacks
         found = []
         if me in self._network.manager.state.dropped:
             found.append(f"the founder has dropped your summary, so {lacks.format('your')}")
@@ -257,7 +264,7 @@ class SummaryExchange:
             found.append(
                 "the server is still copying your summary or the model; stay online until it has them"
             )
-        if missing and not node.bootstraps and me not in node.bootstraps:
+        if missing and not (node.bootstraps or self._manifest.summarises_rows):
             found.append(
                 f"{lacks.format('the')} of {plural(len(missing), 'member')}; without a server, "
                 "summaries pass only between members that are online together"
@@ -346,6 +353,8 @@ def _bytes_max(manifest: Manifest) -> int:
     settings = manifest.task_config
     if manifest.solves_head:
         return summary_bytes_max(len(str(settings["classes"]).split("\n")))
+    if manifest.summarises_rows:
+        return TABLE_BYTES_MAX
     return adapter_bytes_max(manifest.plan.parameters if manifest.plan else 0, int(settings["lora"] or 0))
 
 

@@ -7,6 +7,7 @@
 3. Once a trained example has gone, any other new one may be its edited copy, and is not held out.
 4. A held-out example that has gone is forgotten if new ones are trained on, for the same reason.
 5. If that leaves a split empty, trained examples stand in, and the score gets a caveat.
+6. Where the newest examples are tested, those that no longer are the newest are trained on.
 """
 
 from collections.abc import Callable, Sequence
@@ -50,6 +51,7 @@ class Reading:
     keys: depend only on each one's content. found: the splits by `splits.assign`.
     given: the splits of which the user has given files. classes: a lasting number for each one's class.
     groups: takes the splits that are known so far, and returns the groups if there are any.
+    is_by_time: the test data that was `found` is the newest.
     """
 
     keys: Numbers
@@ -58,17 +60,19 @@ class Reading:
     likeness: Likeness
     classes: Any = None
     groups: Callable[[Numbers], Groups | None] = lambda _: None
+    is_by_time: bool = False
 
 
 class Division(NamedTuple):
     """Each example's split or `LEFT_OUT`, and what whoever reads a score must know.
 
-    groups: None unless they are held out whole.
+    groups: None unless they are held out whole. is_by_time: the test data is the newest.
     """
 
     splits: Numbers
     groups: Groups | None
     caveats: tuple[str, ...]
+    is_by_time: bool = False
 
 
 def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True) -> Division:
@@ -86,6 +90,9 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
         found = reading.found if whole is None else whole
         if groups and whole is not None and entries.table and is_new.any():
             _follow_groups(fixed, groups, np.isin(found, (TRAIN, *drawn)), is_new, is_in_doubt=is_in_doubt)
+        is_by_time = reading.is_by_time and whole is None
+        if is_by_time and (is_new & (found == TEST)).any() and not is_in_doubt:
+            fixed[(fixed == TEST) & (found == TRAIN)] = TRAIN
         if is_in_doubt:
             fixed[(fixed == NEW) & _has_known_class(reading, entries)] = TRAIN
         units = groups.numbers if groups and whole is not None else reading.keys
@@ -97,7 +104,7 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
         caveats = _about_groups(
             splits, groups, drawn, is_whole=whole is not None, is_old=not entries.holds_groups
         )
-    return Division(splits, None if whole is None else groups, tuple(caveats))
+    return Division(splits, None if whole is None else groups, tuple(caveats), is_by_time)
 
 
 def entered(keys: Numbers, found: Numbers, ledger: Ledger | None) -> Numbers:

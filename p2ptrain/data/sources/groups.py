@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2ptrain.data.sources.splits import LEFT_OUT, SPLITS, TEST, TRAIN, Numbers, spread
+from p2ptrain.data.sources.splits import LEFT_OUT, SPLITS, TEST, TRAIN, VALIDATION, Numbers, spread
 
 GROUPS_MIN = 5
 """With fewer, most of the data would be held out. A user who names the groups needs only three."""
@@ -14,6 +14,8 @@ TESTED_WANTED, SHARE_MIN, SHARE_MAX = 8, 0.1, 0.15
 """Validation and test each take a share of the groups that comes as near to the first figure as it may."""
 
 TESTED_ENOUGH = 10
+SPARED_MAX = 9
+"""Two of so few groups would be more than the usual fifth of a class."""
 
 MIXED_SHARE, MIXED_SHARE_DRAWN = 0.1, 0.5
 """A score is flattered if this share of the test data has trained relatives. Where whole groups were drawn,
@@ -21,11 +23,15 @@ added pictures can join a few of them, so it takes the second."""
 
 
 class Groups(NamedTuple):
-    """Each example's group, numbered from 0. `plural` names them, as in `12 bursts`."""
+    """Each example's group, numbered from 0. `plural` names them, as in `12 bursts`.
+
+    is_sparing: a class of few groups gives up only one, which validation and test share.
+    """
 
     numbers: Numbers
     plural: str
     is_named: bool = False
+    is_sparing: bool = False
 
     @property
     def total(self) -> int:
@@ -73,13 +79,18 @@ def drawn_whole(found: Numbers, groups: Groups, drawn: Sequence[int], classes: A
         if (strata[numbers] != classes[free]).any():
             strata[:] = 0
     share = np.clip(TESTED_WANTED / groups.total, SHARE_MIN, SHARE_MAX)
-    splits = np.full(len(sizes), TRAIN)
+    share = SHARE_MIN if groups.is_sparing else share
+    splits, is_shared = np.full(len(sizes), TRAIN), np.zeros(len(sizes), np.bool_)
     for stratum in np.unique(strata[sizes > 0]):
         some = np.flatnonzero((strata == stratum) & (sizes > 0))
-        if len(some) >= len(SPLITS):  # the first is trained on, and so that is the largest
+        if groups.is_sparing and len(drawn) == 2 and len(SPLITS) <= len(some) <= SPARED_MAX:
+            middling = some[sizes[some].argsort(kind="stable")[len(some) // 2]]
+            splits[middling], is_shared[middling] = TEST, True
+        elif len(some) >= len(SPLITS):  # the first is trained on, and so that is the largest
             splits[np.roll(some, -sizes[some].argmax())] = spread(len(some), share)
     result = found.copy()
     result[free] = np.where(np.isin(splits, drawn), splits, TRAIN)[numbers]
+    result[free[is_shared[numbers]][1::2]] = VALIDATION
     return result if np.isin(drawn, result).all() else None
 
 

@@ -5,6 +5,7 @@
     last.py      scripts, and personal and vertical models: the member's last weights
     best.py      the same data: the last weights, unless others are clearly better
     common.py    different data: the weights that all members score best together
+    apart.py     the same for tables, whose members also leave a summary in case they never meet
     solved/      from the members' summaries: a picture model's head, or the adapter of a chat model
 
     settling.py  the way from the strategy's end to `finished`, for best.py and common.py

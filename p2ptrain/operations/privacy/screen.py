@@ -77,7 +77,9 @@ def _in_brief(found: Disclosure, manifest: Manifest, *, is_founder: bool) -> lis
         rows.append(("examples", PIPELINE))
     if manifest.has_summaries:
         what = "holds your answers" if manifest.combines_adapters else "hints at your pictures"
-        rows.append(("", f"They keep a summary too, which {what}."))
+        keep = "With a server, they keep" if manifest.summarises_rows else "They keep"
+        what = "hints at your rows" if manifest.summarises_rows else what
+        rows.append(("", f"{keep} a summary too, which {what}."))
     names = [*found.classes, *(one for values in found.categories.values() for one in values)]
     if is_founder and found.words:
         rows.append(("words", f"the tokeniser has {_listed(found.words, BRIEF_NAMES - 1)}"))

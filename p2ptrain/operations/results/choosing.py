@@ -25,6 +25,7 @@ from p2ptrain.operations.results import fetching, solving
 from p2ptrain.operations.results.models import build_model, has_checkpoint, load_last, save_now, setup_of
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.limits import BLOB_HEADER_BYTES_MAX
+from p2ptrain.protocol.summaries import ONLY_SUMMARIES
 from p2ptrain.protocol.types import clean, hash_blob
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def swarm_model(home: Home, folder: SwarmFolder, device: str, *, fetches: bool =
     words = _load(model, folder, compares=True)
     if not (fetches and _may_be_behind(home, folder, model)):
         return Chosen(model, words)
-    if folder.manifest().has_summaries:
+    if _needs_only_summaries(folder):
         return Chosen(model, _with_new_summaries(home, folder, model) or words)
     stage, age = folder.stage(), _age(folder, model)
     try:
@@ -208,9 +209,17 @@ def _load_file(model: TrainedModel, file: Path) -> None:
 # -- what others have ------------------------------------------------------------------------------------
 
 
+def _needs_only_summaries(folder: SwarmFolder) -> bool:
+    """A table's summaries count only if its members have not met, or if this one has ended without them."""
+    manifest = folder.manifest()
+    if manifest.summarises_rows:
+        return solving.has_summaries(folder) or solving.has_ended_alone(folder)
+    return manifest.has_summaries
+
+
 def _may_be_behind(home: Home, folder: SwarmFolder, model: TrainedModel) -> bool:
     manifest = folder.manifest()
-    if manifest.has_summaries:  # a running daemon gets new summaries by itself
+    if _needs_only_summaries(folder):  # a running daemon gets new summaries by itself
         return folder.has_others() and daemon_status(home, folder) is None
     if model.is_personal or manifest.by_columns or not (folder.has_others() and has_checkpoint(folder)):
         return False
@@ -225,7 +234,7 @@ def _with_new_summaries(home: Home, folder: SwarmFolder, model: TrainedModel) ->
     """Ask the swarm for its summaries, and load the head again if they differ. Return its words, if so."""
     before, stage = solving.stored_pool(folder).base, folder.stage()
     try:
-        if fetching.fetch(home, folder, 1) == "unanswered":
+        if fetching.fetch(home, folder, ONLY_SUMMARIES) == "unanswered":
             warn("no other member has answered, so the model may lack newer summaries")
     except P2PTrainError as error:
         warn(f"the swarm could not be asked ({error.message}), so the model may lack newer summaries")

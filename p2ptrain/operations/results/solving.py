@@ -1,15 +1,18 @@
-"""Solves a head or an adapter in a command, if the summaries have changed since the daemon did."""
+"""Makes a model from summaries in a command: a table's, or a head or an adapter that is out of date."""
 
 from typing import TYPE_CHECKING
 
-from p2ptrain.coordination.result import Best
+from p2ptrain.coordination.result import Best, Result
 from p2ptrain.display import scores
+from p2ptrain.home import result
 from p2ptrain.home.home import Home
 from p2ptrain.node.ending.solved.pool import Model, Pool
 from p2ptrain.operations.frontend import waiting
 from p2ptrain.operations.swarms.summaries import standings
 from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.messages import JUDGES_MAX
 from p2ptrain.protocol.summaries import FOLDER
+from p2ptrain.protocol.types import plural
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -22,7 +25,26 @@ def has_summaries(folder: SwarmFolder) -> bool:
     manifest = folder.manifest()
     if manifest.combines_adapters:
         return bool(stored_pool(folder).authors)
+    if manifest.summarises_rows:
+        return _lacks_an_author(folder)
     return manifest.solves_head and (folder.path / FOLDER / "entries").exists()
+
+
+def _lacks_an_author(folder: SwarmFolder) -> bool:
+    """Return whether a member has left a summary, and has not scored the weights that are here."""
+    stored = result.read(folder)
+    record = stored.result if stored else Result()
+    best = record.best
+    judges = (best.verdicts if record.is_final else best.estimates | best.verdicts) if best else {}
+    others = stored_pool(folder).authors.keys() - {folder.membership().member.peer}
+    return bool(others - judges.keys()) and len(judges) < JUDGES_MAX - 1
+
+
+def has_ended_alone(folder: SwarmFolder) -> bool:
+    """Return whether this member has given a summary, and nobody else has scored its final result."""
+    stored = result.read(folder)
+    is_alone = stored and stored.result.is_final and not (stored.result.best and stored.result.best.verdicts)
+    return bool(is_alone and stored_pool(folder).authors)
 
 
 def stored_pool(folder: SwarmFolder) -> Pool:
@@ -51,13 +73,15 @@ def solve_here(model: TrainedModel, folder: SwarmFolder, pool: Pool) -> str:
 
     head = model.task.head(model.cfg) if model.task.head else None
     assert head is not None
-    is_head = folder.manifest().solves_head
-    with waiting("solving the head" if is_head else "combining the adapters"):
-        if model.step is not None and is_head:  # it has other weights
+    task = folder.manifest().task
+    with waiting("solving the head" if task == "pictures" else "combining the members' summaries"):
+        if model.step is not None and task != "text":  # it has other weights
             model.vector.load(build(model.setup).vector.flat)
         model.summaries = summaries_of(folder, pool, pool.base)
         refused = head.solve(model.net, pool.base.summaries, model.summaries.read)
     if not (members := len(pool.base.summaries) - len(refused)):
         raise WeightsError("no member's summary can be used", "see `p2ptrain swarm summaries`")
     model.step = 0
-    return scores.solved(members, is_text=not is_head)
+    if task == "table":
+        return f"the model from the summaries of {plural(members, 'member')}, who have trained apart"
+    return scores.solved(members, is_text=task == "text")

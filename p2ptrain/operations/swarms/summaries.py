@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.different_data.meeting import RULE, TUNING_RULE
+from p2ptrain.coordination.different_data.meeting import rule_of
 from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import say
 from p2ptrain.operations.home import notify_daemon
@@ -26,6 +26,12 @@ def what_a_summary_reveals(manifest: Manifest) -> list[str]:
             "members and the server keep your adapter, until `p2ptrain swarm summaries withdraw`",
             "it gives your answers to whoever asks, and shows which words your chats mostly use",
         ]
+    if manifest.summarises_rows:
+        rows = clean(str(manifest.task_config["cluster_min"]))
+        return [
+            "with a server, all keep a summary of your table, until `p2ptrain swarm summaries withdraw`",
+            f"it has your model, the means of clusters of {rows} rows or more, and how rows vary around them",
+        ]
     if not manifest.solves_head:
         return []
     least = manifest.task_config.get("class_min", CLASS_MIN)
@@ -43,17 +49,14 @@ def what_a_summary_reveals(manifest: Manifest) -> list[str]:
 
 def who_must_meet(manifest: Manifest) -> str:
     """Say when members with their own files must be online together; empty for other swarms."""
-    if manifest.needs_meeting:
-        return TUNING_RULE if manifest.solves_head else RULE
-    if manifest.needs_files and manifest.has_own_data:
-        return "with a server, members can come at different times; without one, they must be online together"
-    return ""
+    return rule_of(manifest) if manifest.needs_files and manifest.has_own_data else ""
 
 
 def check_solved(folder: SwarmFolder) -> None:
     if not folder.manifest().has_summaries:
         raise ConfigError(
-            f"`{folder.title}` has no summaries", "they are for pictures or chats, with a pretrained `model`"
+            f"`{folder.title}` has no summaries",
+            "they are for tables, and for pictures or chats with a pretrained `model`",
         )
 
 
@@ -72,7 +75,7 @@ def standings(home: Home, folder: SwarmFolder) -> dict[PeerId, tuple[Entry, str]
     found = {}
     for peer, signed in summaries.SummaryStore(folder).entries.items():
         entry = summaries.in_stage(signed, folder.stage())
-        lacks = "" if entry.summary else "too few pictures" if entry.data else "withdrawn"
+        lacks = "" if entry.summary else "too few examples" if entry.data else "withdrawn"
         if not entry.summary and (entry.lesson or signed.entry.summary):
             lacks = "not trained yet"
         is_void = summaries.is_void(signed, revoked.__contains__)
@@ -91,14 +94,12 @@ def withdraw(home: Home, folder: SwarmFolder, *, undo: bool) -> None:
         say("your chats will be learnt again" if undo else f"your adapter is withdrawn; {kept}")
         return notify_daemon(home, folder)
     if undo:
-        say("your pictures will be summarised again")
+        say("your files will be summarised again")
     else:
-        say("your summary is withdrawn: members delete it, and solve the head without it")
+        say("your summary is withdrawn: members delete it, and make their model without it")
         say("models that they have exported keep what they learnt from it")
     if not (undo or folder.manifest().only_solves):
-        say(
-            "fine-tuning still trains on your pictures while p2ptrain runs here, and keeps what it has learnt"
-        )
+        say("p2ptrain still trains on your files while it runs here, and the model keeps what it has learnt")
     return notify_daemon(home, folder)
 
 

@@ -6,6 +6,7 @@ one without them is hardly decoded.
 
 import os
 import re
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +18,8 @@ from p2ptrain.data.sources.splits import Numbers
 from p2ptrain.tasks.pictures.likeness import BLOCK, Thumbnails, distances, points
 
 PLURAL = "bursts"
+OBJECTS_MIN = 3
+"""Subfolders of a class. With fewer, half of it would be held out."""
 _NUMBER = re.compile("([0-9]{1,18})")
 
 BURST_S, NEAR_S, APART_S = 3.0, 60.0, 1800.0
@@ -89,6 +92,23 @@ def by_folder(shots: Sequence[Shot]) -> Groups:
     """Make a group of each subfolder of a class."""
     places = [str(one.file.parent if one.is_in_subfolder else one.file) for one in shots]
     return Groups(np.unique(places, return_inverse=True)[1], "subfolders", is_named=True)
+
+
+def with_objects(shots: Sequence[Shot], found: Groups | None) -> Groups | None:
+    """Add a group for each subfolder of a class that has several. Such a folder often shows one object."""
+    folders = {(one.name, one.file.parent) for one in shots if one.is_in_subfolder}
+    counts = Counter(name for name, _ in folders)
+    objects = [
+        one._replace(is_in_subfolder=one.is_in_subfolder and counts[one.name] >= OBJECTS_MIN) for one in shots
+    ]
+    if not any(one.is_in_subfolder for one in objects):
+        return found
+    groups = by_folder(objects)._replace(is_sparing=True)
+    if found is None:
+        return groups
+    # A burst would tie subfolders together that were only numbered or stamped in one go.
+    is_inside = np.array([one.is_in_subfolder for one in objects])
+    return groups._replace(numbers=np.where(is_inside, groups.numbers, len(shots) + found.numbers))
 
 
 def _if_telling(is_near: Any) -> Any:

@@ -29,7 +29,8 @@ class Config(HasGroups, PretrainedConfig):
     freeze: change only the head of `model`, which is faster and sends far less data.
     head: `solved` from summaries of the members' pictures, or `trained`. A new swarm solves it if it can.
     class_min: a member's class needs this many training pictures to be in its summary.
-    groups: which pictures are held out together: `auto` for bursts, `folders` for subfolders, or `none`.
+    groups: which pictures are held out together: `auto` for bursts, `folders` for subfolders, `both` (the
+        default) or `none`.
     classes: those of the founder's folders, one per line. Name others that members bring, with commas.
     start: the weights with which a later stage begins; see `p2ptrain swarm add`.
     edition: of the rules for pictures and their head; 2, or 1 if you name a `reader`.
@@ -56,7 +57,7 @@ class Config(HasGroups, PretrainedConfig):
         own_files.check_range("edition", self.edition, 0, EDITION)
         own_files.check_choice("head", self.head, ("solved", "trained", "auto"))
         if self.groups and not self.has_no_groups:
-            own_files.check_choice("groups", str(self.groups), ("auto", "folders", "none"))
+            own_files.check_choice("groups", str(self.groups), ("auto", "folders", "both", "none"))
         own_files.check_range("class_min", self.class_min, 1, 1000)
         if self.head != "trained" and not (self.model and self.data == "own"):
             raise ManifestError(

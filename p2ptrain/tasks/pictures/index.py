@@ -50,7 +50,7 @@ class Rules(NamedTuple):
 
     by_name: bool = True
     ledger: Ledger | None = None
-    groups: str = "auto"
+    groups: str = "both"
     holds_groups: bool = True
     is_whole: bool = False
     reads_phones: bool = True
@@ -161,6 +161,8 @@ def _divided(
         grouped = (
             bursts.by_folder(shots) if rules.groups == "folders" else bursts.find(shots, thumbnails, known)
         )
+        if rules.groups == "both":
+            grouped = bursts.with_objects(shots, grouped)
         return grouped and grouped.joined_by(lasting)
 
     if rules.is_whole:
@@ -270,7 +272,7 @@ def find_pictures(cfg: Config, root: Path | None = None) -> ImageIndex:
 
 
 def rules_of(cfg: Config, *, is_whole: bool = False) -> Rules:
-    groups = "none" if cfg.has_no_groups else str(cfg.groups or "auto")
+    groups = "none" if cfg.has_no_groups else str(cfg.groups or "both")
     reads_phones = is_whole or cfg.has_second_edition
     return Rules(cfg.splits, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones)
 

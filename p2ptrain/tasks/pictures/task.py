@@ -54,7 +54,7 @@ def inspect(cfg: Config) -> Settings:
         "size": size,
         "digest": digest(index) if cfg.data == "same" else "",
     }
-    found |= cfg.pinned_groups(are_held=bool(groups))
+    found |= cfg.pinned_groups("both", are_held=bool(groups))
     if cfg.head != "trained":
         found["head"] = _choose_head(replace(cfg, **found), index)
     rate = 3e-3 if cfg.freeze else TUNING_RATE if found.get("head") == "solved" else 3e-4

@@ -9,6 +9,7 @@ Each file imports only those above it.
                 scaling.py       the centre and the spread of a column of numbers, and its wrong cells
                 columns.py       what a column holds, and its values
                 grouping.py      the column that says which rows belong together
+                timing.py        the column that says which rows are the newest
                 own_table.py     a member's files as one table, with each row in a split
                 splitting.py     the splits that count: by groups, and as the ledger has them
 
@@ -25,6 +26,7 @@ Each file imports only those above it.
                 model.py         the model of a swarm's settings, and its loss
                 alone.py         the model that a member would get alone
 
+                summary.py       what a member leaves for friends who come at other times, and their model
     score       predictions.py   the prediction for each row; an export's `predict.py` runs this too
                 answering.py     what `try` answers
                 overview.py      what the founder is shown of a new table

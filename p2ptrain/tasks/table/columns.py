@@ -137,17 +137,17 @@ class ParsedColumn:
         """Infer the column's encoding, or return why it is unusable. `predict` is given for the target."""
         if len({tidy(text).casefold() for text in self._sample} - self._marks) < 2:
             return ONE_VALUE
-        if self._kind != "category" and predict != "classes" and not as_category:
-            numbers = self.read(ColumnSpec(self.name, self._kind), quietly=True)
+        if self.kind != "category" and predict != "classes" and not as_category:
+            numbers = self.read(ColumnSpec(self.name, self.kind), quietly=True)
             numbers = numbers if np.isfinite(numbers.sum()) else numbers[np.isfinite(numbers)]
             starts = numbers[:SAMPLE_CELLS], numbers
-            is_whole = self._kind == "number" and all((one == np.floor(one)).all() for one in starts)
+            is_whole = self.kind == "number" and all((one == np.floor(one)).all() for one in starts)
             if predict is None and is_whole and self._is_identifier(numbers):
                 return "an identifier"
             if not (predict == "auto" and is_whole and len(np.unique(numbers)) <= NUMBERED_CLASSES_MAX):
-                order = date_order(self._days.texts) if self._kind == "date" else None
+                order = date_order(self._days.texts) if self.kind == "date" else None
                 mean, std = float(numbers.mean()), float(numbers.std()) or 1.0
-                return ColumnSpec(self.name, self._kind, mean, std, (), self._point, order)
+                return ColumnSpec(self.name, self.kind, mean, std, (), self._point, order)
         if predict == "number" or self._is_free_text():
             return "free text or identifiers"
         seen, spelt = self._counted()
@@ -174,13 +174,13 @@ class ParsedColumn:
         if len(seen) != 1 or seen.total() < SEEN_MIN:
             return "empty" if not seen else ONE_VALUE
         constant = ColumnSpec(self.name, "category", is_optional=True, is_constant=True)
-        if as_category or self._kind == "category":
+        if as_category or self.kind == "category":
             return [replace(constant, categories=tuple(spelt.values()))]
         try:
-            centre, spread = scaling.scale_of(self._finite(self._kind))
+            centre, spread = scaling.scale_of(self._finite(self.kind))
         except ConfigError:  # one cell cannot show how numbers or dates are written
             return ONE_VALUE
-        return [replace(constant, kind=self._kind, mean=centre, std=spread, decimal=self._point)]
+        return [replace(constant, kind=self.kind, mean=centre, std=spread, decimal=self._point)]
 
     def _parts(self, column: ColumnSpec) -> list[ColumnSpec]:
         """Return the weekday and the hour of a column of dates, if they vary."""
@@ -335,7 +335,7 @@ class ParsedColumn:
         return Distinct.of(self.raw.encoded if self._cells is self.raw.cells else self._cells)
 
     @cached_property
-    def _kind(self) -> Kind:
+    def kind(self) -> Kind:
         """Judge by the first distinct cells, weighted by how often they occur in the whole column."""
         given = {raw: text for raw, text in self._sample.items() if text}
         is_number = [isfinite(parse_number(text, self._point or ".")) for text in given.values()]

@@ -12,6 +12,7 @@ from p2ptrain.trainer.task import added_setting
 
 EDITION = 2
 STEPS_MAX = 20_000
+CLUSTER_MIN = 10
 
 DECIMALS = {"": "", "point": ".", "comma": ","}
 
@@ -27,6 +28,8 @@ class Config(HasGroups, DialectConfig):
     categories: columns of codes that only look like numbers, separated by commas.
     groups: the column whose rows are held out together, such as a patient's id; or `none`. By default, it is
         looked for.
+    time: the column by which the newest rows are the test data; or `none`. By default, it is looked for.
+    cluster_min: the rows behind each mean in a member's summary, which a server passes on; 10, or 0 for none.
     missing: what stands for an empty cell, separated by commas; by default NA, null, ? and the like.
     decimal: `point` or `comma`, for numbers such as 1.234.
     day_first: true or false, for dates such as 01/02/2026.
@@ -65,6 +68,8 @@ class Config(HasGroups, DialectConfig):
     edition: int = added_setting(0)
     usual_steps: int = added_setting(0)
     groups: str | int | bool = added_setting("")
+    time: str | int = added_setting("")
+    cluster_min: int | None = added_setting(None)
 
     suggested = ("width", "dropout", "batch_size", "waves", "penalty")
     """The settings in which the user's own value wins, whatever it is."""
@@ -75,6 +80,7 @@ class Config(HasGroups, DialectConfig):
         own_files.check_range("width", self.width, 1, 8192)
         own_files.check_range("dropout", self.dropout, 0, 0.9)
         own_files.check_choice("decimal", self.decimal, DECIMALS)
+        own_files.check_range("cluster_min", self.cluster_min or CLUSTER_MIN, 3, 10_000)
         own_files.check_range("waves", self.waves, 0, 64)
         own_files.check_range("penalty", self.penalty, 0, 10)
         own_files.check_range("edition", self.edition, 0, EDITION)
@@ -84,6 +90,10 @@ class Config(HasGroups, DialectConfig):
     def chosen_edition(self) -> int:
         """The edition in force. A stored swarm that names none has the first."""
         return self.edition or (1 if self.schema else EDITION)
+
+    @property
+    def has_time(self) -> bool:
+        return str(self.time).casefold() not in ("", "none")
 
     @property
     def predicted(self) -> Predicted:

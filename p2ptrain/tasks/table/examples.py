@@ -36,7 +36,7 @@ def cache_key(cfg: Config) -> str:
 
     The schema's hash stands for the columns, their encodings and the labels.
     """
-    how = cfg.dialect, cfg.missing, cfg.decimal, cfg.day_first, cfg.splits, cfg.outliers, cfg.groups
+    how = cfg.dialect, cfg.missing, cfg.decimal, cfg.day_first, cfg.splits, cfg.outliers, cfg.groups, cfg.time
     return f"{cfg.schema} {cfg.target} {cfg.digest if cfg.data == 'same' else ''} {how}"
 
 
@@ -52,16 +52,19 @@ def share(rows: Tensor) -> Settings:
 
 def data(cfg: Config, split: str) -> Dataset[Any]:
     if cfg.data == SHARED:
-        return datasets.dataset(cfg, split, partial(_open_shard, cfg, schema_of(cfg)))
+        shared: Any = datasets.dataset(cfg, split, partial(_open_shard, cfg, schema_of(cfg)))
+        shared.is_by_time = cfg.has_time
+        return shared  # type: ignore[no-any-return]
     schema = schema_of(cfg)
     if split == "all":
         rows, groups = _parsed(cfg)
         ledger = cfg.ledger("rows")
         caveats = dividing.trained_among(splitting.lasting_keys(cfg, schema, rows, ledger), ledger)
+        is_by_time = False
     else:
-        rows, (_, groups, caveats) = _divided(cfg)
+        rows, (_, groups, caveats, is_by_time) = _divided(cfg)
     examples: Any = examples_in(cfg, schema, rows, split)
-    examples.caveats = caveats
+    examples.caveats, examples.is_by_time = caveats, is_by_time
     if groups and split in ("test", "all"):
         examples.groups = torch.from_numpy(groups.numbers[_numbers(rows, split)])
     return examples  # type: ignore[no-any-return]

@@ -16,7 +16,12 @@ WEEKDAYS = "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "
 
 
 def show(
-    schema: TableSchema, left_out: list[str], rows: Tensor, account: ReadingReport, division: Division
+    schema: TableSchema,
+    left_out: list[str],
+    rows: Tensor,
+    account: ReadingReport,
+    division: Division,
+    time: str,
 ) -> None:
     """Tell the founder what the model will see. `rows` are those of `OwnTable.rows`."""
     notify(f"{len(rows):,} rows: {purpose(schema.target)}")
@@ -30,6 +35,8 @@ def show(
     detail(f"  rows:       {splits.summary(rows[:, -1].long().numpy())}")
     if division.groups:
         notify(f"  groups:     {described(division.groups)}")
+    if division.is_by_time:
+        notify(f"  tested:     the newest rows by `{time}`; `--set time=none` ends that")
     account.show()
     for caveat in division.caveats:
         notify(caveat)

@@ -20,11 +20,12 @@ from p2ptrain.data.sources.rows import Dialect
 from p2ptrain.data.table_schema import ColumnSpec, TableSchema
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
-from p2ptrain.tasks.table import grouping, reading
+from p2ptrain.tasks.table import grouping, reading, timing
 from p2ptrain.tasks.table.columns import ParsedColumn, parse_columns
 from p2ptrain.tasks.table.config import Config, ignored_columns
 from p2ptrain.tasks.table.grouping import Grouping
 from p2ptrain.tasks.table.reading import RawColumn, RawTable
+from p2ptrain.tasks.table.timing import Timing
 from p2ptrain.trainer.data import folders
 
 ROWS_MIN, INPUT_BYTES_MAX = 20, 4 * GIB
@@ -54,12 +55,13 @@ def find(source: Path, account: ReadingReport, *, by_name: bool = True) -> dict[
 class OwnTable:
     """The rows of all files, one after another. Raises ConfigError.
 
-    grouping: the column that says which rows belong together, if `read_own_table` has found one.
+    grouping, timing: the columns of the rows' groups and times, if `read_own_table` has found them.
     given: the split of the file that each row is from.
     used: the numbers of the rows that `rows` last returned.
     """
 
     grouping: Grouping | None = None
+    timing: Timing | None = None
     used: splits.Numbers
 
     def __init__(
@@ -97,7 +99,10 @@ class OwnTable:
         kept = np.flatnonzero(~np.isnan(values[-2]))
         values = values if len(kept) == len(self._lines) else values.take(kept, 1)
         # A column that was added later must not move rows to another split.
-        values[-1] = self._split(values[: sum(not one.is_optional for one in schema.inputs)], kept)
+        inputs = values[: sum(not one.is_optional for one in schema.inputs)]
+        values[-1] = self._split(
+            inputs, kept, values[-2].astype(np.int64) if schema.target.categories else None
+        )
         is_used = values[-1] != splits.LEFT_OUT
         if splits.TRAIN not in values[-1]:
             raise ConfigError("no row is left for training", "; ".join(self.account.lines()))
@@ -159,13 +164,17 @@ class OwnTable:
             return ParsedColumn(RawColumn(spec.name, cells=cells), "")
         return self.columns[column_key(spec.name)]
 
-    def _split(self, inputs: Any, kept: splits.Numbers) -> splits.Numbers:
+    def _split(self, inputs: Any, kept: splits.Numbers, classes: Any) -> splits.Numbers:
         """Return each row's split, and note duplicates.
 
         Rows are duplicates if the model cannot tell them apart.
         """
         by_place = repeat_by_chance(inputs)
-        found, repeated = splits.assign(kept if by_place else keys_of(inputs), self.given[kept])
+        keys = kept if by_place else keys_of(inputs)
+        found, repeated = splits.assign(keys, self.given[kept])
+        if self.timing and not self.given.any():
+            of_kept = self.timing._replace(times=self.timing.times[kept])
+            found = timing.with_newest_tested(found, of_kept, keys, classes)
         if by_place:
             what = "duplicates by chance, as the columns have few values; they are split like others"
             self.account.note("row", what, count=len(kept) - len(np.unique(keys_of(inputs))))
@@ -237,4 +246,5 @@ def read_own_table(cfg: Config) -> OwnTable:
     files = table_files(cfg, account := ReadingReport())
     table = OwnTable(files, str(cfg.target), cfg.dialect, cfg.spelling, account)
     table.grouping = grouping.find(cfg, table.columns)
+    table.timing = timing.find(cfg, table.columns)
     return table

@@ -1,6 +1,5 @@
 """Puts a table's rows into the splits that count: by their groups, and as the ledger has them."""
 
-import re
 from typing import Any
 
 import numpy as np
@@ -11,15 +10,12 @@ from p2ptrain.data.sources.dividing import Division
 from p2ptrain.data.sources.groups import Groups
 from p2ptrain.data.sources.ledger import NEW, Ledger
 from p2ptrain.data.table_schema import TableSchema
+from p2ptrain.tasks.table import timing
 from p2ptrain.tasks.table.config import Config
 from p2ptrain.tasks.table.own_table import keys_of, repeat_by_chance
 
 STEPS = 16
 """Rounded values are compared in this many steps to a column's spread."""
-
-TIME = re.compile(r"(?:^|[\W_])(?:year|month|week|day|date|time|timestamp)$", re.IGNORECASE)
-ORDERED_SHARE, ORDERED_STEPS_MIN = 0.9, 8
-"""Rows are in the order of a column if this share of its steps goes one way."""
 
 
 def divide(
@@ -40,10 +36,12 @@ def divide(
         copies.likeness(lambda some: _fields(inputs[:, some])),
         values[-2].astype(np.int64) if schema.target.categories else None,
         lambda _: groups,
+        is_by_time=cfg.has_time and not any(given),
     )
     division = dividing.divide(reading, ledger, holds_groups=cfg.holds_groups)
     values[-1] = division.splits
-    if splits.TEST not in given and (name := _ordered_by(schema, values)):
+    is_same_period = not (division.is_by_time or splits.TEST in given or cfg.time == "none")
+    if is_same_period and (name := _ordered_by(schema, values)):
         later = f"later rows may score worse: the table is ordered by `{name}`, and tested on the same period"
         return division._replace(caveats=(*division.caveats, later))
     return division
@@ -87,10 +85,5 @@ def _fields(inputs: Any) -> Any:
 
 
 def _ordered_by(schema: TableSchema, values: Any) -> str:
-    for spec, column in zip(schema.inputs, values, strict=False):
-        if spec.kind in ("date", "hour") or (spec.kind == "number" and TIME.search(spec.name)):
-            steps = np.diff(column)
-            up, down = np.count_nonzero(steps > 0), np.count_nonzero(steps < 0)
-            if max(up, down) >= max(ORDERED_STEPS_MIN, ORDERED_SHARE * (up + down)):
-                return spec.name
-    return ""
+    dates = (pair for pair in zip(schema.inputs, values, strict=False) if pair[0].kind == "date")
+    return next((spec.name for spec, column in dates if timing.direction_of(column)), "")

@@ -53,7 +53,8 @@ class Examples(Protocol):
     Optional extras: `batch_at(indices)` returns a whole batch; `labels` holds every example's class (int64,
     shape (count,)); `groups` holds a group number or name per example (see `GroupedPartition`);
     `caveats` holds sentences that are shown beside every score. `is_memorised` says that the training data
-    is to be learnt by heart, and its last `late` examples then wait for round 1.
+    is to be learnt by heart, and its last `late` examples then wait for round 1. `is_by_time` says that
+    the test data is the newest, which the model that is delivered may learn once it has been scored.
     """
 
     def __len__(self) -> int: ...
@@ -92,6 +93,7 @@ class BatchLoader:
         self.groups = _groups(examples)
         self.caveats: tuple[str, ...] = tuple(getattr(examples, "caveats", ()))
         self.is_memorised = getattr(examples, "is_memorised", False) is True
+        self.is_by_time = getattr(examples, "is_by_time", False) is True
         self._batch_at = getattr(examples, "batch_at", None) if collate is None else None
         self._tensors = tensors_of(examples) if collate is None else None
         if self._tensors and sum(tensor.nbytes for tensor in self._tensors) <= _data_budget_bytes(device):

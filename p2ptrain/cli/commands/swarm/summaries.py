@@ -44,7 +44,13 @@ def list_(home: Home, name: str | None, json_file: str | None) -> None:
         [peer[:8], names.get(peer, ""), f"{pictures:,}", human_bytes(size), reason]
         for peer, pictures, size, reason in found
     ]
-    head = ["MEMBER", "NAME", "PICTURES" if folder.manifest().solves_head else "CHATS", "SIZE", "LEFT OUT"]
+    head = [
+        "MEMBER",
+        "NAME",
+        {"pictures": "PICTURES", "table": "ROWS"}.get(folder.manifest().task, "CHATS"),
+        "SIZE",
+        "LEFT OUT",
+    ]
     click.echo(table([head, *rows], right="  rr") if rows else "no summaries yet")
     return say("\n".join(work.what_a_summary_reveals(folder.manifest())))
 
