@@ -20,12 +20,14 @@ from p2ptrain.cli.common.options import parse_settings
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.scenario import Scenario, build, run_to_end
-from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.sim.torch_learner import TorchLearner, setup_of
 from p2ptrain.tasks.table import predictions
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.tasks.table.answering import scores_for
 from p2ptrain.tasks.table.config import schema_of
+from p2ptrain.trainer import result
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.result import TrainedModel
 
 OWNERS = "abcd"
 STEP_S = 0.002
@@ -57,38 +59,47 @@ def together(rows: pd.DataFrame, settings: dict[str, Any], steps: int, seed: int
     """Simulate the product's `gossip`, and return what the founder's model answers for the unseen rows."""
     with TemporaryDirectory() as name:
         os.environ["XDG_CACHE_HOME"] = name
-        files = {one: Path(name, f"{one}.csv") for one in (*OWNERS, "unseen")}
-        for one, file in files.items():
-            chosen = rows.unseen == 1 if one == "unseen" else (rows.unseen == 0) & (rows.owner == one)
-            rows[chosen].drop(columns=["owner", "unseen"]).to_csv(file, index=False)
-
-        def learner(number: int) -> TorchLearner:
-            folders.set_user_data(str(files[OWNERS[number % len(OWNERS)]]))
-            return TorchLearner(manifest, number)
-
-        folders.set_user_data(str(files["a"]))
-        settings = table_task.task.completed({"target": rows.columns[-1]} | settings)
-        steps = steps or settings["usual_steps"]
-        manifest = Manifest(
-            name="owners", task="table", task_config=settings, steps=steps, seed=seed, codec=AUTO
+        files = dealt(rows, Path(name))
+        model = result_of(
+            [files[one] for one in OWNERS], {"target": rows.columns[-1]} | settings, steps, seed
         )
-        scenario = Scenario(manifest=manifest, peers=len(OWNERS), seed=seed, for_s=0, step_s=STEP_S)
-        world = build(scenario, learner)
-        run_to_end(world, scenario)
-        return answers_of(next(iter(world.hosts.values())), settings, files["unseen"])
+        return answers_of(model.net, model.cfg, files["unseen"])
 
 
-def answers_of(host: Any, settings: dict[str, Any], file: Path) -> Any:
+def dealt(rows: pd.DataFrame, folder: Path) -> dict[str, Path]:
+    """Write each owner's rows, and the unseen ones."""
+    files = {one: folder / f"{one}.csv" for one in (*OWNERS, "unseen")}
+    for one, file in files.items():
+        chosen = rows.unseen == 1 if one == "unseen" else (rows.unseen == 0) & (rows.owner == one)
+        rows[chosen].drop(columns=["owner", "unseen"]).to_csv(file, index=False)
+    return files
+
+
+def result_of(files: list[Path], settings: dict[str, Any], steps: int, seed: int) -> TrainedModel:
+    """Return the result of a swarm whose members have these files. The first is the founder's."""
+
+    def learner(number: int) -> TorchLearner:
+        folders.set_user_data(str(files[number % len(files)]))
+        return TorchLearner(manifest, number)
+
+    folders.set_user_data(str(files[0]))
+    settings = table_task.task.completed(settings)
+    steps = steps or settings["usual_steps"]
+    manifest = Manifest(name="owners", task="table", task_config=settings, steps=steps, seed=seed, codec=AUTO)
+    scenario = Scenario(manifest=manifest, peers=len(files), seed=seed, for_s=0, step_s=STEP_S)
+    world = build(scenario, learner)
+    run_to_end(world, scenario)
+    host: Any = next(iter(world.hosts.values()))
+    kept, model = host.node.context.result.kept, result.build(setup_of(manifest, 0))
+    model.vector.load(host.learner.contribution(kept.offer.blob if kept else OWN, ()))
+    return model
+
+
+def answers_of(net: torch.nn.Module, cfg: Any, file: Path) -> Any:
     """Return a number for each row, or the probabilities of the classes in their sorted order."""
-    cfg = table_task.task.configure(settings)
     schema = schema_of(cfg)
-    kept = host.node.context.result.kept
-    net = table_task.model(cfg).eval()
-    torch.nn.utils.vector_to_parameters(
-        host.learner.contribution(kept.offer.blob if kept else OWN, ()), net.parameters()
-    )
     with torch.no_grad():
-        scores = scores_for(net, cfg, predictions.read_inputs(file, schema, cfg.dialect))
+        scores = scores_for(net.eval(), cfg, predictions.read_inputs(file, schema, cfg.dialect))
     if not schema.target.categories:
         return np.array(predictions.answers(schema.target, scores))
     return scores.softmax(1).numpy()[:, np.argsort(schema.target.categories)]

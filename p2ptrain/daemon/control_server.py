@@ -33,6 +33,7 @@ from p2ptrain.daemon.training.result_exchange import ResultExchange
 from p2ptrain.daemon.training.snapshot_download import SnapshotDownloads
 from p2ptrain.daemon.training.trainer import HANGS_S
 from p2ptrain.display.formatting import clock
+from p2ptrain.home import consent
 from p2ptrain.home.settings import LiveSettings
 from p2ptrain.net.admission.invite import Invite
 from p2ptrain.net.admission.invite_link import link_of
@@ -129,6 +130,7 @@ class DaemonCommands:
     def reload(self) -> api.Done:
         """Apply changes that a command or the user made in the home folder."""
         swarm = self._network.manager.reload()
+        self._network.announce(allows_public=consent.allows_public(self._parts.folder))
         try:
             changed = self._settings.reload()
         except ConfigError as error:  # bad settings must not hold up the swarm's state

@@ -256,7 +256,14 @@ class Daemon:
         addresses = given_addresses(network, network.port or record.port)
         trains = self._mode is not StartMode.SERVE
         name = self.name[: limits.NAME_CHARS_MAX]
-        contact = Contact(membership.chain, addresses, name, __version__, trains)
+        contact = Contact(
+            membership.chain,
+            addresses,
+            name,
+            __version__,
+            trains,
+            allows_public=consent.allows_public(folder),
+        )
         seed = secrets.randbits(62)
         setup = node_setup(self._manifest, peer, seed, contact)
         codec = MessageCodec(setup.rules.messages, self._stage)

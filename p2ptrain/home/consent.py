@@ -6,7 +6,9 @@ The founder has the file once it has let others come. Invariants:
 - A member with its own files trains only while that number is the swarm's. Closing a swarm does not lower the
   number, since whoever has joined meanwhile stays.
 - A membership that never had the file has agreed to the audience that it knows of when it starts.
-- The founder decides the audience, and never pauses for it.
+- The founder never pauses for the audience.
+- Nothing gives a pooled model to the public until every member has the file `consent.public`, and has said so
+  in its contact. The pause is for members of whom the founder did not know.
 """
 
 from contextlib import suppress
@@ -21,7 +23,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import durable, portable
 
-FILE = "consent"
+FILE, PUBLIC_FILE = "consent", "consent.public"
 
 OBJECTION = "the swarm was made public: anyone may join, and get what the model learns from your files"
 
@@ -39,6 +41,15 @@ def give(folder: SwarmFolder, state: SwarmState) -> None:
     durable.write(folder.path / FILE, str(openings(state)).encode())
 
 
+def allows_public(folder: SwarmFolder) -> bool:
+    """Return whether the user has agreed that anyone may get what the model learns from the user's files."""
+    return (folder.path / PUBLIC_FILE).exists()
+
+
+def allow_public(folder: SwarmFolder) -> None:
+    durable.mark(folder.path / PUBLIC_FILE)
+
+
 def assume_if_missing(folder: SwarmFolder) -> None:
     """Call this before a newer state can arrive."""
     if folder.root() is None and not is_given(folder):
@@ -49,6 +60,8 @@ def assume_if_missing(folder: SwarmFolder) -> None:
 def has_audience_grown(folder: SwarmFolder, manifest: Manifest, state: SwarmState) -> bool:
     """Return whether this member must agree before it trains on."""
     if not (manifest.has_own_data and openings(state) and is_given(folder)) or folder.root() is not None:
+        return False
+    if allows_public(folder):
         return False
     try:
         return int(portable.retry_while_locked((folder.path / FILE).read_bytes)) < openings(state)

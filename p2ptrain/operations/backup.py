@@ -51,6 +51,7 @@ SWARM_FILES = (
     "data-stamp",
     "agreed",
     "consent",
+    "consent.public",
     "withdrawn",
 )
 """The files saved from each swarm's folder."""

@@ -243,6 +243,7 @@ class Contact(Message, frozen=True):
 
     trains: false for a server, which only introduces and relays.
     data: a digest and a short description of its training data; empty if not known yet.
+    allows_public: anyone may get what the model learns from its files.
     """
 
     certificate: Annotated[bytes, Meta(max_length=limits.CERTIFICATE_BYTES_MAX)]
@@ -252,6 +253,7 @@ class Contact(Message, frozen=True):
     trains: bool = True
     data: Annotated[str, Meta(max_length=limits.SUMMARY_CHARS_MAX)] = ""
     status: MemberStatus | None = None
+    allows_public: bool = False
 
 
 class Contacts(Message, frozen=True):

@@ -31,8 +31,12 @@ PERSONAL_RATE = 0.5
 PERSONAL_SHARE, PERSONAL_STEPS = 0.25, 100
 """It takes this share of a table's usual steps, or so many for other tasks."""
 
-NEWEST_JUDGES, NEWEST_TIMES = 5, 2
-"""Of the newest rows, one in the first figure is held out. The others count so many times."""
+NEWEST_JUDGES = 5
+"""Of the newest rows, one in so many is held out."""
+
+NEWEST_TIMES, SMOOTH_TIMES, SMOOTH_EFFORT = 2, 5, 2.0
+"""The others count so many times. A network without waves is too smooth to follow them: it takes the second
+figure, and its steps and its rate are multiplied by the third (measured)."""
 
 ALONE_STEPS = 2000
 """For a table's swarm whose settings name no usual steps."""
@@ -47,12 +51,14 @@ class Outcome(NamedTuple):
     loss: float
 
 
-def personal(task: Task, cfg: Any, setup: Setup, splits: Splits, common: Tensor) -> Outcome:
+def personal(
+    task: Task, cfg: Any, setup: Setup, splits: Splits, common: Tensor, effort: float = 1.0
+) -> Outcome:
     """Train on from the common weights. The outcome has those if no step has improved on them."""
-    steps = round(PERSONAL_SHARE * getattr(cfg, "usual_steps", 0)) or PERSONAL_STEPS
+    steps = round(effort * PERSONAL_SHARE * getattr(cfg, "usual_steps", 0)) or PERSONAL_STEPS
     trainer = _trainer(task, cfg, replace(setup, steps=steps), splits, common.device)
     trainer.vector.load(common)
-    trainer.lr_scale = PERSONAL_RATE
+    trainer.lr_scale = effort * PERSONAL_RATE
     trainer.request = Train(0, freezes_statistics=True)
     return _train(trainer, task, cfg, splits, steps, "training on your own files")
 
@@ -67,15 +73,18 @@ def with_newest(task: Task, cfg: Any, setup: Setup, splits: Splits, weights: Ten
     is_judge = torch.arange(len(splits.test)) % NEWEST_JUDGES == 0
     judges, newest = (splits.test.take(one.nonzero()[:, 0]) for one in (is_judge, ~is_judge))
     validation = splits.validation.take(slice(None))
+    times, effort = (NEWEST_TIMES, 1.0) if cfg.waves else (SMOOTH_TIMES, SMOOTH_EFFORT)
     if cfg.data == SHARED:  # every member has the held-out rows, and few have all others
         mixed = selection(validation, newest), selection(judges)
     else:
         mixed = (
-            selection(splits.training.take(slice(None)), *[newest] * NEWEST_TIMES),
+            selection(splits.training.take(slice(None)), *[newest] * times),
             selection(validation, judges),
         )
     alike = replace(setup, peer_seed=0, slot=0)  # members with the same rows get the same weights
-    return personal(task, cfg, alike, splits._replace(training=mixed[0], validation=mixed[1]), weights)
+    return personal(
+        task, cfg, alike, splits._replace(training=mixed[0], validation=mixed[1]), weights, effort
+    )
 
 
 def alone(task: Task, cfg: Any, setup: Setup, splits: Splits, device: torch.device) -> Outcome:

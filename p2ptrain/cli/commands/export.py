@@ -11,6 +11,7 @@ from p2ptrain.cli.common.context import pass_home, use_data
 from p2ptrain.cli.common.options import data_option, device_option, personal_option, yes_option
 from p2ptrain.cli.common.output import confirm, say, warn
 from p2ptrain.cli.common.progress import waiting
+from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.display import scores
 from p2ptrain.display.formatting import percent
 from p2ptrain.display.progress import quality
@@ -99,6 +100,7 @@ def export(
     if repository is not None:
         check_can_push(repository)
         if public and is_secret:
+            Invites(find_swarm(home, swarm)).check_may_open()
             warn("this model has read private files, and with --public anyone can find out what they hold")
             confirm("Upload it in public?", yes or not sys.stdin.isatty())
         is_timm = manifest.task == "pictures" and manifest.task_config.get("model")

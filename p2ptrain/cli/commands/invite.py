@@ -39,7 +39,6 @@ from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import daemon_status, find_swarm, notify_daemon
 from p2ptrain.operations.swarms.invites import reachability, validity
-from p2ptrain.operations.swarms.publishing import members_who_pause
 from p2ptrain.operations.swarms.summaries import who_must_meet
 from p2ptrain.protocol.errors import ConfigError, InviteError
 from p2ptrain.protocol.manifest import Manifest
@@ -126,9 +125,6 @@ def make(
             "leave them out to pass on the public link",
         )
     ask_before_others_come(folder, yes)
-    if public and folder.root() is not None:
-        for line in members_who_pause(folder):
-            say(line)
     created = passed_on or _create(
         home, folder, addresses, absent, lifetime, None if public else uses, Role(role)
     )

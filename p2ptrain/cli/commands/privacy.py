@@ -9,16 +9,20 @@ from p2ptrain.data.personal import rules
 from p2ptrain.home import consent
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder
-from p2ptrain.operations.home import daemon_status, find_swarm
+from p2ptrain.operations.frontend import say
+from p2ptrain.operations.home import daemon_status, find_swarm, notify_daemon
 from p2ptrain.operations.privacy import disclosure, replacing, screen
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain privacy\n  p2ptrain privacy friends --json")
 @click.argument("swarm", required=False)
 @click.option("--ask", is_flag=True, hidden=True, help="Ask as the first `invite` does; for `top`.")
+@click.option(
+    "--allow-public", is_flag=True, help="Agree that anyone may get the model, with what it has learnt here."
+)
 @json_option
 @pass_home
-def privacy(home: Home, swarm: str | None, ask: bool, json_file: str | None) -> None:
+def privacy(home: Home, swarm: str | None, ask: bool, allow_public: bool, json_file: str | None) -> None:
     """Show what leaves this computer of your files. SWARM is by default the one joined last.
 
     It lists the classes, categories and words that other members get, and the lines that the model is most
@@ -27,6 +31,10 @@ def privacy(home: Home, swarm: str | None, ask: bool, json_file: str | None) -> 
     folder = find_swarm(home, swarm)
     if ask:
         return ask_before_others_come(folder, yes=False)
+    if allow_public:
+        consent.allow_public(folder)
+        say(f"you have agreed that anyone may get the model of `{folder.title}`; this cannot be taken back")
+        return notify_daemon(home, folder)
     manifest = folder.manifest()
     path = folder.own_data().path
     found = disclosure.Disclosure()

@@ -20,6 +20,7 @@ from p2ptrain.cli.common.output import (
     write_json,
 )
 from p2ptrain.cli.common.starting.background import start_detached
+from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.public.profile import set_profile
 from p2ptrain.daemon.public.servers import Server, ServerList
 from p2ptrain.display import brevity
@@ -44,7 +45,6 @@ from p2ptrain.operations.swarms.publishing import (
     changed_profile,
     first_profile,
     has_public_data,
-    members_who_pause,
     public_invite,
 )
 from p2ptrain.protocol.errors import UnreachableError
@@ -158,6 +158,8 @@ def ask_to_publish(
         raise click.UsageError("a listed swarm must be open to anyone; use --open.")
     profile = changed_profile(before or first_profile(folder, known), given)
     profile = replace(profile, listed=profile.listed and is_open)
+    if is_open or (profile.samples and not (before and before.samples)):
+        Invites(folder).check_may_open()
     named = next((one for one in known if one.code), None)
     if server:
         named = name_server(folder, server, with_page=not given.get("pages"))
@@ -271,7 +273,6 @@ def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> li
         lines.append("  anyone may   join, and then see all members' IP addresses and copy the weights")
         if not has_public_data(folder):
             lines.append("               weights can reveal the data that you and other members train on")
-        lines += [f"               {one}" for one in members_who_pause(folder)]
         lines.append("  without you  long-serving members can admit others: see `p2ptrain swarm succession`")
     elif profile.invite:
         lines.append("  revoked      the public invite that the page shows")
@@ -295,7 +296,6 @@ def _in_brief(folder: SwarmFolder, profile: Profile, server: Server | None, *, i
         lines.append(f"               this description: {profile.about}")
     if is_open:
         lines.append("  anyone may   join, see all members' IP addresses and copy the model")
-        lines += [f"               {one}" for one in members_who_pause(folder)]
     elif profile.invite:
         lines.append("  revoked      the public invite that the page shows")
     if manifest.shares_data:

@@ -82,7 +82,7 @@ def ask_if_more_is_needed(home: Home, swarm: str | None, yes: bool) -> None:
         plan_text.set_budget(home, budget)
         agree(folder, shown)
     if is_public:
-        consent.give(folder, state)
+        consent.allow_public(folder)
 
 
 def _show_stage(home: Home, folder: SwarmFolder, rising: list[str], budget: int) -> None:

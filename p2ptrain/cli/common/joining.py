@@ -246,6 +246,8 @@ def save_membership(
         if folder.path not in known:
             replacing.begin(home, read_manifest(current_manifest(welcome)), folder.files)
             consent.give(folder, state)
+            if invite is not None and invite.is_uncounted:
+                consent.allow_public(folder)
         if folder.stage() > 1:
             agree(folder, current_manifest(welcome))
         if invite is not None and invite.role is Role.ISSUER:

@@ -34,8 +34,6 @@ from p2ptrain.net.channel.sockets import Sockets
 from p2ptrain.net.reach.client import BODY_S, CONNECTION_ERRORS, ask_once, explain, read_message, reply_with
 from p2ptrain.net.reach.connector import LastPaths, PeerConnector
 from p2ptrain.net.trust import tls
-from p2ptrain.net.trust.authority import Root
-from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError, RefusedError, UnreachableError
@@ -143,10 +141,10 @@ class PairingServer:
 
     async def start(self, host: str, port: int) -> None:
         """Start listening, or raise P2PTrainError."""
-        # TLS needs a certificate, but only its key counts, so a swarm that is thrown away signs it.
-        identity, now = self._code.identity, wall_clock()
-        membership = Root.create(now).appoint(now).certify(identity.peer, Role.MEMBER, 0, now)
-        context = tls.server_context(identity, membership, lambda _: False, admits=True)
+        identity = self._code.identity  # of its certificate, only the key counts
+        context = tls.server_context(
+            identity, tls.throwaway_membership(identity), lambda _: False, admits=True
+        )
         await self._runner.setup()
         assert self._runner.server is not None
         self._listener = Listener(self._runner.server, context, self._sockets.add, Arrivals())

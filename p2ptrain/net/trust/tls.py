@@ -3,23 +3,34 @@
 OpenSSL verifies the chain up to the swarm's root. The pin then compares the authenticated key with the
 dialled peer, during the handshake and before any application data. OpenSSL never sees the peer's name,
 because it would send it in the clear (RFC 6066 3).
+
+A listener shows its certificate before it has seen the caller's. So the caller sends a *knock* as the server
+name: a random number, and its HMAC under the swarm's root key or under the id that an invite names. Whoever
+does not knock gets a certificate that is thrown away when the daemon stops.
 """
 
+import hmac
+import os
 import socket
 import ssl
 import tempfile
 from collections.abc import Callable
 from datetime import datetime
+from functools import cached_property
 from pathlib import Path
 from typing import Any, cast
 
-from p2ptrain.net.trust.certificates import Membership, host_name, read_leaf
+from p2ptrain.net.trust.authority import Root
+from p2ptrain.net.trust.certificates import Membership, Role, host_name, read_leaf, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.system import portable
 
 PeerTest = Callable[[PeerId], bool]
+
+KNOCK_BYTES = 12
+"""Of each half. In hex, both fit one label of a host name."""
 
 
 class OtherPeerError(ssl.SSLCertVerificationError):
@@ -29,14 +40,31 @@ class OtherPeerError(ssl.SSLCertVerificationError):
 
 
 class PeerContext(ssl.SSLContext):
-    """A TLS context that pins peers. A handshake fails for a `refused` peer or a `distrusted` issuer."""
+    """A TLS context that pins peers. A handshake fails for a `refused` peer or a `distrusted` issuer.
+
+    secrets: a caller knocks with the first, or else with the name that it dials. A listener takes any.
+    """
 
     refused: PeerTest
     distrusted: PeerTest
+    secrets: tuple[bytes, ...] = ()
+
+    @cached_property
+    def disguise(self) -> PeerContext:
+        """What a caller meets that has not knocked. It accepts nobody."""
+        identity = Identity.create()
+        return server_context(identity, throwaway_membership(identity), lambda _: True, admits=False)
+
+    def _knock(self, dialled: str | None) -> str | None:
+        return dialled and _knock(
+            self.secrets[0] if self.secrets else dialled.encode(), os.urandom(KNOCK_BYTES).hex()
+        )
 
     def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> PeerObject:  # type: ignore[override]
-        """Wrap as usual, but keep the host name from OpenSSL."""
-        wrapped = cast("PeerObject", super().wrap_bio(*args, **more))
+        """Wrap as usual, but give OpenSSL a knock in place of the host name."""
+        wrapped = cast(
+            "PeerObject", super().wrap_bio(*args, server_hostname=self._knock(server_hostname), **more)
+        )  # type: ignore[misc]
         wrapped.dialled = server_hostname
         return wrapped
 
@@ -44,7 +72,10 @@ class PeerContext(ssl.SSLContext):
         self, sock: socket.socket, *, server_side: bool = False, server_hostname: str | None = None
     ) -> PeerSocket:
         """Perform the handshake on a connected socket, keeping the host name from OpenSSL."""
-        wrapped = cast("PeerSocket", super().wrap_socket(sock, server_side, do_handshake_on_connect=False))
+        wrapped = cast(
+            "PeerSocket",
+            super().wrap_socket(sock, server_side, False, server_hostname=self._knock(server_hostname)),
+        )
         wrapped.dialled = server_hostname
         try:
             wrapped.do_handshake()
@@ -94,6 +125,7 @@ def client_context(
     """Create the context for dialling members."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, refused, distrusted)
     context.verify_mode = ssl.CERT_REQUIRED
+    context.secrets = (membership.root_key,)
     return _as_member(context, identity, membership)
 
 
@@ -109,6 +141,8 @@ def server_context(
     context = _context(ssl.PROTOCOL_TLS_SERVER, refused, distrusted)
     allow_non_members(context, admits)
     context.num_tickets = 0
+    context.secrets = membership.root_key, host_name(identity.peer).encode()
+    context.sni_callback = _check_knock
     return _as_member(context, identity, membership)
 
 
@@ -135,6 +169,26 @@ def present(context: PeerContext, identity: Identity, membership: Membership) ->
 def allow_non_members(context: PeerContext, admits: bool) -> None:
     """Set whether future clients may connect without a certificate."""
     context.verify_mode = ssl.CERT_OPTIONAL if admits else ssl.CERT_REQUIRED
+
+
+def throwaway_membership(identity: Identity) -> Membership:
+    """Return certificates for a key that has no swarm. A root that is thrown away signs them."""
+    now = wall_clock()
+    return Root.create(now).appoint(now).certify(identity.peer, Role.MEMBER, 0, now)
+
+
+def _knock(secret: bytes, nonce: str) -> str:
+    return nonce + hmac.digest(secret, b"p2ptrain knock " + nonce.encode(), "sha256")[:KNOCK_BYTES].hex()
+
+
+def _check_knock(
+    connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, context: ssl.SSLContext
+) -> None:
+    assert isinstance(context, PeerContext)
+    given = name or ""
+    expected = (_knock(one, given[: 2 * KNOCK_BYTES]) for one in context.secrets)
+    if not any(hmac.compare_digest(one.encode(), given.encode()) for one in expected):
+        connection.context = context.disguise
 
 
 def _context(protocol: int, refused: PeerTest, distrusted: PeerTest) -> PeerContext:

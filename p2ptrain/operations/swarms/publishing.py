@@ -6,11 +6,9 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
-from p2ptrain.daemon.peers.contacts import saved_contacts
 from p2ptrain.daemon.peers.invites import Invites, entry_points
 from p2ptrain.daemon.public.owners import ensure_succession
 from p2ptrain.daemon.public.servers import Server
-from p2ptrain.data.sources.reading_report import listed
 from p2ptrain.home import consent
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder, own_identity
@@ -20,7 +18,6 @@ from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.operations.frontend import LINE_CHARS_MAX, detail
 from p2ptrain.operations.swarms.invites import reachability
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
 from p2ptrain.system.installation import source_url
@@ -68,19 +65,3 @@ def public_invite(home: Home, folder: SwarmFolder, profile: Profile) -> Invite:
         )
     detail(ensure_succession(folder))
     return Invites(folder).make(node, addresses, absent, None, None)
-
-
-def members_who_pause(folder: SwarmFolder) -> list[str]:
-    """Say what opening a swarm to anyone means for the members that have brought private files."""
-    if not (folder.manifest().has_own_data and folder.has_others()) or Invites(folder).is_open_to_anyone():
-        return []
-    trainers = [one for one in saved_contacts(folder).values() if one.trains]
-    named = f": {_names(trainers)}" if trainers else ""
-    return [
-        f"members with their own files have not agreed to that, and pause until they do{named}",
-        "what the model has learnt from their files so far cannot be kept from newcomers, so ask them first",
-    ]
-
-
-def _names(contacts: list[Contact]) -> str:
-    return listed(one.name or "unnamed" for one in contacts)
