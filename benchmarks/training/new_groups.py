@@ -66,6 +66,7 @@ def rows(file: Path, target: str, group: str, drop: tuple[str, ...], name: str, 
 @click.option("--labels", type=Path, help="A camera trap's `file,class` lines. Otherwise: CLASS/GROUP/files.")
 @click.option("--classes", default="", help="Those of the labels to use, separated by commas.")
 @click.option("--renumber", is_flag=True, help="Number each class's files from 1, so that no gap shows.")
+@click.option("--subfolders", is_flag=True, help="Keep each group in a subfolder of its class.")
 @click.option("--model", default="timm/resnet18.a1_in1k")
 @click.option("--size", default=128)
 @click.option("--name", required=True)
@@ -75,6 +76,7 @@ def photos(
     labels: Path | None,
     classes: str,
     renumber: bool,
+    subfolders: bool,
     model: str,
     size: int,
     name: str,
@@ -85,9 +87,9 @@ def photos(
         found = visits(folder, labels, classes.split(","))
 
     def write(place: Path, groups: set[Any]) -> Path:
-        for at, (kind, _, file) in enumerate(one for one in found if one[:2] in groups):
-            (place / kind).mkdir(parents=True, exist_ok=True)
-            (place / kind / (f"{at}{file.suffix}" if renumber else file.name)).symlink_to(file.resolve())
+        for at, (kind, group, file) in enumerate(one for one in found if one[:2] in groups):
+            (inside := place / kind / (group if subfolders else "")).mkdir(parents=True, exist_ok=True)
+            (inside / (f"{at}{file.suffix}" if renumber else file.name)).symlink_to(file.resolve())
         return place
 
     strata = [
@@ -118,7 +120,7 @@ def compare(
             with TemporaryDirectory() as place:
                 own = write(Path(place, "own"), {one for some in strata for one in some} - apart)
                 begin(Path(place), own)
-                model = trained(task, settings | {"groups": groups}, deal)
+                model = trained(task, settings | {"groups": groups.replace("auto", "")}, deal)
                 shown, error = figure(model.measure())
                 folders.set_user_data(str(write(Path(place, "new"), apart)))
                 new = figure(whole_file.measure(model, 0, is_compared=False))[0]

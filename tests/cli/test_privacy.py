@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.data.personal import rules
 from p2ptrain.data.storage import supply
 from p2ptrain.home import consent
@@ -157,7 +158,7 @@ def is_asked(status):
 
 
 @pytest.mark.parametrize("opening", [["publish", "--open", "--yes"], ["invite", "--public"]])
-def test_a_friend_pauses_each_time_that_the_swarm_is_opened(shop, homes, tmp_path, opening):
+def test_a_swarm_opens_only_once_the_friend_has_agreed(shop, homes, tmp_path, opening):
     friend, stranger = homes("friend"), homes("stranger")
     joining = "--data", tmp_path / "a.csv", "--no-start"
     shop.start_paused()
@@ -168,14 +169,15 @@ def test_a_friend_pauses_each_time_that_the_swarm_is_opened(shop, homes, tmp_pat
     until(shop.folder.contacts, "the founder does not know the friend")
     assert shop.call("publish", "--invite-only", "--yes").code == 0
 
-    for _ in range(2):
-        assert f"pause until they do: {friend.name}" in shop.call(*opening).err
-        friend.until(is_asked, "it trains on")
-        assert SCREEN in friend.call("resume", stdin="\n").err
-        assert is_asked(friend.now())
-        friend.call("resume", "--yes")
-        friend.until(lambda status: status.node.state != "paused", "it stays paused")
-        assert shop.call("unpublish", "--yes").code == 0
+    refused = shop.call(*opening)
+    assert refused.code != 0
+    assert f"not agreed to make it public: {friend.name}" in " ".join(refused.err.split())
+    assert "not agreed" in shop.call("publish", "--samples", "--yes").err
+    assert not Invites(shop.folder).is_open_to_anyone()
+    assert friend.call("privacy", "--allow-public").code == 0
+    until(lambda: shop.call(*opening).code == 0, "the founder does not learn of it")
+    friend.until(lambda _: friend.folder.swarm_state().openings, "the friend is not told")
+    assert not is_asked(friend.now())
 
     assert "this swarm is public" in stranger.call("join", shop.invite("--public"), *joining, "--yes").err
     stranger.start()
@@ -191,9 +193,15 @@ def test_a_friend_who_was_away_or_gives_other_files_is_asked(shop, homes, tmp_pa
     assert (declined.code != 0, SCREEN in declined.err) == (True, True)
     assert friend.folder.own_data().path.endswith("a.csv")
 
-    shop.call("publish", "--yes")
+    assert "not agreed" in shop.call("publish", "--yes").err
+    shop.folder.decide(consent.opened)  # as a founder would that knew nothing of this friend
+    shop.call("publish", "--invite-only", "--yes")
     friend.start()
     assert friend.until(is_asked, "it trains on").node.step == 0
+    assert SCREEN in friend.call("resume", stdin="\n").err
+    assert is_asked(friend.now())
+    friend.call("resume", "--yes")
+    friend.until(lambda status: status.node.state != "paused", "it stays paused")
 
 
 @pytest.mark.parametrize(
@@ -235,6 +243,9 @@ def test_a_stage_that_reads_another_field_waits_and_the_model_stays_private(home
     (public := tmp_path / "public.txt").write_text("\n".join(records(300)), "utf-8")
     assert founder.call("swarm", "next", "--data", public, "--share-data", "--tokens=2k", "--yes").code == 0
     sample = founder.until(lambda it: it.progress.stage == 3 and it.sample, "there is no sample").sample
+    assert "not agreed" in founder.call("publish", "--yes").err
+    friend.call("privacy", "--allow-public")
+    until(lambda: founder.call("publish", "--yes").code == 0, "the founder does not learn of it")
     assert not founder.call("publish", "--yes", "--json").json["samples"]
     assert "no samples" in founder.call("publish", "--samples", "--yes").err
     finishes(founder, 3)

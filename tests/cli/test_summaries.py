@@ -1,9 +1,13 @@
 """Real daemons solve a head: what people are told, a new class, a withdrawal, and the exports."""
 
 import pytest
+from safetensors.numpy import load_file
 
+from p2ptrain.home.summaries import SummaryStore
 from tests.cli.friends import said, solved_from
+from tests.daemon.helpers import until
 from tests.own_files import own_cache, write_pictures, write_resnet, write_table
+from tests.tasks.table_files import KINDS, kinds_of_rows
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__, "forked_trainers")
 
@@ -82,5 +86,34 @@ def test_invite_and_join_say_that_friends_with_tables_must_meet(homes, tmp_path)
     founder.start("start", "--paused")
     told = [said(founder, "invite"), said(founder, "invite", "--message")]
     told.append(said(homes("friend"), "join", founder.invite(), "--yes", "--data", table))
-    assert all("only while they are online together" in one for one in told)
-    assert "has no summaries" in founder.call("swarm", "summaries").err
+    assert all("without one, they must be online together" in one for one in told)
+    assert "clusters of 10 rows or more" in said(founder, "privacy")
+
+
+def test_friends_with_tables_who_never_meet_end_with_one_model_of_both(homes, tmp_path):
+    founder, friend, server = homes("founder"), homes("friend"), homes("server")
+    shares = {"ours": [1, 1, 0, 0], "theirs": [0, 0, 1, 1], "all": [1, 1, 1, 1]}
+    ours, theirs, both = (
+        write_table(tmp_path / f"{name}.csv", kinds_of_rows(one)) for name, one in shares.items()
+    )
+    founder.found("--data", ours, "--set=target=kind", f"--set=classes={KINDS}", "--steps=200", task="table")
+    founder.start()
+    founder.until(lambda status: status.node.state == "finished", "it does not finish", 240)
+    assert not authors_at(founder), "a summary has left without a server"
+    said(server, "bootstrap", founder.invite("--role=issuer"), "-d")
+    until(lambda: authors_at(server) == 1, "the server gets no summary")
+    said(friend, "join", founder.invite(), "--yes", "--data", theirs, "--no-start")
+    said(founder, "stop")
+
+    friend.start()
+    friend.until(lambda status: status.node.state == "finished", "it does not finish", 240)
+    until(lambda: authors_at(server) == 2, "the server gets no second summary")
+    said(friend, "stop")
+    for home in (friend, founder):  # the founder's export asks the server
+        assert "summaries of 2 members" in said(home, "export", "-o", tmp_path / f"{home.name}.safetensors")
+        assert accuracy(home, both) > 0.9
+    assert len({load_file(one)["last.bias"].tobytes() for one in tmp_path.glob("*.safetensors")}) == 1
+
+
+def authors_at(home):
+    return len(SummaryStore(home.folder).entries)

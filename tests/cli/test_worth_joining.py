@@ -35,21 +35,21 @@ def test_members_whose_rows_contradict_are_told_so_and_get_their_own_models(home
     said(founder, "stop")
     said(friend, "stop")
 
-    assert "joining did not help" in said(loser, "evaluate")
+    assert "joining did not help" in said(loser, "evaluate", "--common")
     said(loser, "report", "-o", tmp_path / "report.html")
     assert "RMSE; lower is better" in (tmp_path / "report.html").read_text("utf-8")
 
     def error(*options):
         return loser.call("evaluate", "--json", *options).json["scorecard"]["of_number"]["rmse"]
 
-    common = error()
-    assert error("--personal") < common / 3
-    assert error() == common
-    assert "your own model" in said(loser, "export", "--personal", "--as=state_dict", "-o", tmp_path / "own")
+    common = error("--common")
+    assert error() == error("--personal") < common / 3
+    assert error("--common") == common
+    assert "your own model" in said(loser, "export", "--as=state_dict", "-o", tmp_path / "own")
     assert "your own model" in (tmp_path / "own" / "README.md").read_text("utf-8")
     exported = runpy.run_path(str(tmp_path / "own" / "predict.py"))["predict"](ours)
     sys.path.pop(0)
-    said(loser, "try", "--personal", ours, "-o", tmp_path / "tried.csv")
+    said(loser, "try", ours, "-o", tmp_path / "tried.csv")
     tried = (tmp_path / "tried.csv").read_text("utf-8-sig").split("\n")[1:-1]
     assert [float(line.split(",")[-1]) for line in tried] == pytest.approx(exported, abs=1)
 

@@ -5,6 +5,7 @@ import contextlib
 import ssl
 import tempfile
 
+from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.authority import Issuer, decode_root
 from p2ptrain.net.trust.certificates import Membership, host_name, wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -16,11 +17,19 @@ REQUESTS = (
 )
 
 
+class _Knocking(ssl.SSLContext):
+    """An attacker who knows its victim's id gets as far as the checks of its certificate."""
+
+    def wrap_bio(self, incoming, outgoing, server_side=False, server_hostname=None, session=None):
+        name = server_hostname and tls.knock(server_hostname.encode())
+        return super().wrap_bio(incoming, outgoing, server_side, name, session)
+
+
 def careless(
     protocol: int, identity: Identity | None = None, membership: Membership | None = None, *more: bytes
 ) -> ssl.SSLContext:
     """Return a context that accepts any peer and presents the given certificates."""
-    context = ssl.SSLContext(protocol)
+    context = _Knocking(protocol)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     if identity and membership:

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.trust import authority, tls
 from p2ptrain.net.trust.authority import Issuer
-from p2ptrain.net.trust.certificates import Membership, Role, host_name, wall_clock
+from p2ptrain.net.trust.certificates import Membership, Role, host_name, read_leaf, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import RefusedError, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
@@ -310,6 +310,20 @@ async def test_the_pin_holds_for_blocking_sockets_too(victim):
     assert await asyncio.to_thread(greet, victim.peer) == victim.peer
     with pytest.raises(ssl.SSLCertVerificationError, match="another peer answers there"):
         await asyncio.to_thread(greet, Identity.create().peer)
+
+
+async def test_a_caller_that_does_not_knock_learns_no_id(victim):
+    async def shown(name):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        plain = socket.create_connection(("127.0.0.1", victim.transport.port))
+        with await asyncio.to_thread(context.wrap_socket, plain, server_hostname=name) as connection:
+            return read_leaf(connection.getpeercert(True)).peer
+
+    assert await shown(tls.knock(host_name(victim.peer).encode())) == victim.peer
+    for name in (None, "example.org", host_name(victim.peer), tls.knock(b"another secret")):
+        assert await shown(name) != victim.peer
+    assert victim.events.ups == []
 
 
 async def test_a_relay_that_flips_a_bit(swarm, attacks, victim, until):

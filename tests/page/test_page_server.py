@@ -94,6 +94,12 @@ def test_checked_work_is_shown_only_where_there_is_some() -> None:
     assert "Checked" not in html(PLAIN)
 
 
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_only_a_page_with_https_has_commands(scheme: str) -> None:
+    page = html(replace(PLAIN, url=f"{scheme}://example.org/j/1", invite="p2pt1abc"))
+    assert ("p2ptrain join" in page, "tool install" in page) == (scheme == "https",) * 2
+
+
 def test_a_public_invite_needs_no_script() -> None:
     facts = replace(PLAIN, invite="p2pt1abc")
     assert 'p2ptrain join "p2pt1abc"<' in unescape(html(facts))

@@ -44,3 +44,16 @@ def write(tmp_path, header, row, count=90, end=(), encoding="utf-8"):
     lines = [header, *(row(at, f"{rng.uniform(1, 900):.2f}") for at in range(count)), *end]
     (tmp_path / "a.csv").write_text("\n".join(lines) + "\n", encoding)
     return tmp_path / "a.csv"
+
+
+KINDS = "kind0,kind1,kind2,kind3"
+
+
+def kinds_of_rows(shares, *, spread=0.6, seed=0):
+    """Return a table whose four classes each lie around a centre."""
+    random = Random(0)
+    centres = [[random.gauss(0, 2) for _ in range(6)] for _ in shares]
+    random = Random(f"{shares} {seed}")
+    kinds = random.choices(range(4), shares, k=400)
+    rows = [[*(f"{random.gauss(one, spread):.2f}" for one in centres[kind]), f"kind{kind}"] for kind in kinds]
+    return [[*"pqstuv", "kind"], *rows]

@@ -1,5 +1,6 @@
 """What belongs together is held out together, and nothing else is."""
 
+from dataclasses import replace
 from datetime import datetime, timedelta
 from random import Random
 
@@ -162,12 +163,52 @@ def test_the_users_own_test_file_stays_and_is_judged(tmp_path):
     assert "that you gave" in tested.caveats[0]
 
 
-@pytest.mark.parametrize("is_ordered", [True, False])
-def test_a_table_in_the_order_of_time_gets_a_caveat(tmp_path, is_ordered):
-    rows = visits(range(60), lambda one: f"{datetime(2025, 1, 1) + timedelta(one):%Y-%m-%d}", each=2)
-    rows = rows if is_ordered else Random(0).sample(rows, len(rows))
-    caveats = table_task.data(table_of(tmp_path, "sold", rows), "test").caveats
-    assert ["later rows" in one and "`sold`" in one for one in caveats] == [True] * is_ordered
+def day(number):
+    return f"{datetime(2025, 1, 1) + timedelta(number):%Y-%m-%d}"
+
+
+@pytest.mark.parametrize("order", [list, reversed, lambda rows: Random(0).sample(rows, len(rows))])
+@pytest.mark.parametrize(
+    ("heading", "spelt", "settings"),
+    [
+        ("sold on", day, {}),
+        ("sold on", day, {"ignore": "sold on"}),
+        ("timestamp", lambda one: str(86400 * one), {}),
+    ],
+)
+def test_the_newest_rows_are_tested(tmp_path, order, heading, spelt, settings):
+    cfg = table_of(tmp_path, heading, list(order(visits(range(60), spelt, each=2))), **settings)
+    assert patients_in(cfg)[2] == set(range(54, 60))
+    assert not table_task.data(cfg, "test").caveats
+
+
+@pytest.mark.parametrize(
+    ("heading", "spelt", "settings"),
+    [
+        ("birth date", day, {"keep": "birth date"}),
+        ("year", lambda one: str(1990 + one * 7 % 30), {}),
+        ("month", lambda one: str(1 + one % 12), {}),
+        ("sold on", day, {"time": "none"}),
+    ],
+)
+def test_other_columns_are_no_time(tmp_path, heading, spelt, settings):
+    cfg = table_of(tmp_path, heading, visits(range(60), spelt, each=2), **settings)
+    assert not cfg.has_time
+    assert min(patients_in(cfg)[2]) < 20
+
+
+def test_the_test_data_follows_a_table_that_grows(tmp_path):
+    cfg = table_of(tmp_path, "sold on", visits(range(60), day, each=2))
+    assert patients_in(cfg)[2] == set(range(54, 60))
+    write_table(tmp_path / "a.csv", [["sold on", "pulse", "score"], *visits(range(70), day, each=2)])
+    trained, _, tested = patients_in(cfg)
+    assert (tested, trained >= set(range(54, 60))) == (set(range(63, 70)), True)
+
+
+def test_a_swarm_without_a_time_keeps_its_splits_and_its_caveat(tmp_path):
+    cfg = replace(table_of(tmp_path, "sold on", visits(range(60), day, each=2)), time="")
+    assert min(patients_in(cfg)[2]) < 20
+    assert "later rows" in table_task.data(cfg, "test").caveats[0]
 
 
 def test_the_error_by_groups_is_the_spread_over_other_groups():
@@ -250,6 +291,19 @@ def test_a_large_folder_is_cut_between_bursts_and_stays_so_when_it_grows(tmp_pat
     assert are_apart(after)
     assert all(one <= other for one, other in zip(before, after, strict=True))
     assert not any(TOO_GOOD in one for one in pictures_task.data(cfg, "test").caveats)
+
+
+@pytest.mark.parametrize("count", [10, 40])
+def test_subfolders_are_held_out_whole_and_cost_no_more_pictures(tmp_path, count):
+    of_files = album(tmp_path / "photos", "{}/{}".format, are_alike=False, count=count)
+    trained, *held = bursts_in(found(tmp_path, pictures_task, tmp_path / "photos"), of_files)
+    assert all(one and not one & trained for one in held)
+    assert len(trained) >= 0.8 * count
+
+
+def test_two_subfolders_of_a_class_are_both_trained_on(tmp_path):
+    of_files = album(tmp_path / "photos", "{}/{}".format, are_alike=False, count=4, shots=10)
+    assert len(bursts_in(found(tmp_path, pictures_task, tmp_path / "photos"), of_files)[0]) == 4
 
 
 def test_subfolders_can_be_the_groups_and_bursts_can_be_ignored(tmp_path):

@@ -92,7 +92,7 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
             _follow_groups(fixed, groups, np.isin(found, (TRAIN, *drawn)), is_new, is_in_doubt=is_in_doubt)
         is_by_time = reading.is_by_time and whole is None
         if is_by_time and (is_new & (found == TEST)).any() and not is_in_doubt:
-            fixed[(fixed == TEST) & (found == TRAIN)] = TRAIN
+            fixed = np.where(fixed == TEST, found, fixed)
         if is_in_doubt:
             fixed[(fixed == NEW) & _has_known_class(reading, entries)] = TRAIN
         units = groups.numbers if groups and whole is not None else reading.keys

@@ -25,7 +25,7 @@ added pictures can join a few of them, so it takes the second."""
 class Groups(NamedTuple):
     """Each example's group, numbered from 0. `plural` names them, as in `12 bursts`.
 
-    is_sparing: a class of few groups gives up only one, which validation and test share.
+    is_sparing: a class gives up only a fifth of its groups. If that is one, validation and test share it.
     """
 
     numbers: Numbers
@@ -79,13 +79,15 @@ def drawn_whole(found: Numbers, groups: Groups, drawn: Sequence[int], classes: A
         if (strata[numbers] != classes[free]).any():
             strata[:] = 0
     share = np.clip(TESTED_WANTED / groups.total, SHARE_MIN, SHARE_MAX)
-    share = SHARE_MIN if groups.is_sparing else share
     splits, is_shared = np.full(len(sizes), TRAIN), np.zeros(len(sizes), np.bool_)
     for stratum in np.unique(strata[sizes > 0]):
         some = np.flatnonzero((strata == stratum) & (sizes > 0))
         if groups.is_sparing and len(drawn) == 2 and len(SPLITS) <= len(some) <= SPARED_MAX:
             middling = some[sizes[some].argsort(kind="stable")[len(some) // 2]]
             splits[middling], is_shared[middling] = TEST, True
+        elif groups.is_sparing and len(some) > SPARED_MAX:
+            held = some[np.linspace(1, len(some) - 1, 2 * round(SHARE_MIN * len(some))).astype(np.int64)]
+            splits[held[::2]], splits[held[1::2]] = VALIDATION, TEST
         elif len(some) >= len(SPLITS):  # the first is trained on, and so that is the largest
             splits[np.roll(some, -sizes[some].argmax())] = spread(len(some), share)
     result = found.copy()

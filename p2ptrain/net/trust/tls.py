@@ -56,9 +56,7 @@ class PeerContext(ssl.SSLContext):
         return server_context(identity, throwaway_membership(identity), lambda _: True, admits=False)
 
     def _knock(self, dialled: str | None) -> str | None:
-        return dialled and _knock(
-            self.secrets[0] if self.secrets else dialled.encode(), os.urandom(KNOCK_BYTES).hex()
-        )
+        return dialled and knock(self.secrets[0] if self.secrets else dialled.encode())
 
     def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> PeerObject:  # type: ignore[override]
         """Wrap as usual, but give OpenSSL a knock in place of the host name."""
@@ -177,7 +175,11 @@ def throwaway_membership(identity: Identity) -> Membership:
     return Root.create(now).appoint(now).certify(identity.peer, Role.MEMBER, 0, now)
 
 
-def _knock(secret: bytes, nonce: str) -> str:
+def knock(secret: bytes) -> str:
+    return _signed(secret, os.urandom(KNOCK_BYTES).hex())
+
+
+def _signed(secret: bytes, nonce: str) -> str:
     return nonce + hmac.digest(secret, b"p2ptrain knock " + nonce.encode(), "sha256")[:KNOCK_BYTES].hex()
 
 
@@ -186,7 +188,7 @@ def _check_knock(
 ) -> None:
     assert isinstance(context, PeerContext)
     given = name or ""
-    expected = (_knock(one, given[: 2 * KNOCK_BYTES]) for one in context.secrets)
+    expected = (_signed(one, given[: 2 * KNOCK_BYTES]) for one in context.secrets)
     if not any(hmac.compare_digest(one.encode(), given.encode()) for one in expected):
         connection.context = context.disguise
 

@@ -25,7 +25,8 @@ function showInvite() {
   byId("no-invite").hidden = Boolean(invite);
   byId("share").hidden = !invite;
   const command = byId("join-command");
-  command.textContent = command.dataset.form.replace("/", invitation || "LINK"); // the slash marks its place
+  // The slash marks its place. A page without HTTPS has no commands.
+  if (command) command.textContent = command.dataset.form.replace("/", invitation || "LINK");
   if (invite) generate(invitation).toCanvas(join.querySelector("canvas"), { off: [255, 255, 255] });
 }
 
@@ -103,7 +104,7 @@ function follow() {
 }
 
 const system = /Windows/.test(navigator.userAgent) ? "windows" : /Mac/.test(navigator.userAgent) ? "macos" : "linux";
-join.querySelector(`[value=${system}]`).checked = true;
+for (const choice of join.querySelectorAll(`[value=${system}]`)) choice.checked = true;
 for (const button of join.querySelectorAll(".command button")) {
   enableCopy(button, () => button.previousElementSibling.textContent);
 }
