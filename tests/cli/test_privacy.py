@@ -245,7 +245,9 @@ def test_a_stage_that_reads_another_field_waits_and_the_model_stays_private(home
     sample = founder.until(lambda it: it.progress.stage == 3 and it.sample, "there is no sample").sample
     assert "not agreed" in founder.call("publish", "--yes").err
     friend.call("privacy", "--allow-public")
+    friend.start_paused()
     until(lambda: founder.call("publish", "--yes").code == 0, "the founder does not learn of it")
+    friend.stop()
     assert not founder.call("publish", "--yes", "--json").json["samples"]
     assert "no samples" in founder.call("publish", "--samples", "--yes").err
     finishes(founder, 3)

@@ -100,7 +100,7 @@ def test_friends_with_tables_who_never_meet_end_with_one_model_of_both(homes, tm
     founder.start()
     founder.until(lambda status: status.node.state == "finished", "it does not finish", 240)
     assert not authors_at(founder), "a summary has left without a server"
-    said(server, "bootstrap", founder.invite("--role=issuer"), "-d")
+    server.start("bootstrap", founder.invite("--role=issuer"))
     until(lambda: authors_at(server) == 1, "the server gets no summary")
     said(friend, "join", founder.invite(), "--yes", "--data", theirs, "--no-start")
     said(founder, "stop")
