@@ -28,9 +28,15 @@ def begin(home: Home, manifest: Manifest, files: Path) -> None:
         _write(files, chosen(home))
 
 
+def end_if_shared(manifest: Manifest, files: Path) -> None:
+    """Shared data is read only once. The private words then need not lie beside files that are passed on."""
+    if manifest.shares_data:
+        (files / rules.FILE).unlink(missing_ok=True)
+
+
 def refresh(home: Home, folder: SwarmFolder) -> None:
     """Make a membership's rules follow the settings."""
-    if folder.manifest().task != "text":
+    if folder.manifest().task != "text" or folder.manifest().shares_data:
         return
     wanted = chosen(home)
     with suppress(ConfigError):

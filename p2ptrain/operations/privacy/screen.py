@@ -103,7 +103,7 @@ def full(folder: SwarmFolder, found: Disclosure) -> list[str]:
         rows.append(("settings", ", ".join(own.typed)))
     rows += _rows(found, manifest, is_founder=is_founder, is_short=False)
     if manifest.task == "text" and manifest.has_own_data:
-        rows.append(("to hide more", '`p2ptrain config set privacy.words "Mill Road, Acme"`, and restart.'))
+        rows.append(("to hide more", '`p2ptrain config set privacy.words "NAME, STREET"`, and restart.'))
         rows.append(("", "What the model and the tokeniser have learnt stays. A new swarm is free of it."))
     elif manifest.task == "table" and is_founder:
         rows.append(("to hide more", "create a new swarm with `--set ignore=COLUMN,COLUMN`"))

@@ -94,6 +94,7 @@ def draft_swarm(
             manifest = with_safe_momentum(with_steps(derive(manifest, own, plan), epochs))
         finally:
             swarm_files.use("")
+        replacing.end_if_shared(manifest, files)
         _refuse_if_it_cannot_pool(manifest)
         if manifest.only_solves:
             manifest = replace(manifest, steps=0)
