@@ -1,5 +1,6 @@
 """The README's table. Each row repeats a figure of another table, beside its baseline."""
 
+import math
 from statistics import fmean
 
 from benchmarks.methods.common import mean_of, select
@@ -47,12 +48,15 @@ def headline() -> Rows:
     yield _federation()
 
     tables = {one["table"]: one for one in latest("simulated.tables", by="table")}
+    given = {one["table"]: one for one in latest("simulated.own_rows", by="table")}
     for name, who, measure in (
         ("diamonds", "4 owners keep similar tables", "accuracy"),
         ("housing", "4 regions keep different tables", "error; lower is better"),
     ):
         found = tables[name]
         ours, own, shared = map(_score, (found["p2ptrain"], [found["trees alone"]], [found["trees pooled"]]))
+        if name == "housing":  # regions get models of their own
+            ours = f"{math.sqrt(given[name]['square']):,.0f}"
         yield (
             who,
             measure,

@@ -58,3 +58,18 @@ def cost_of_groups() -> Rows:
     yield "made-up data", "with `groups=none`", "by default"
     for one in {one["cost"]: one for one in stored("training.new_groups") if "cost" in one}.values():
         yield one["cost"], f"{one['none']:.1f} s", f"{one['auto']:.1f} s"
+
+
+@table
+def own_rows() -> Rows:
+    yield "table", "the common model", "what `try` gives", "members that get their own model"
+    for one in latest("simulated.own_rows", by="table"):
+        yield one["table"], f"{one['common']:.2f}", f"{one['given']:.2f}", f"{100 * one['personal']:.0f} %"
+
+
+@table
+def later_rows() -> Rows:
+    yield "tables", "error shown", "error shown with `time=none`", "error of what `try` gives"
+    for one in latest("training.drift", by="drift"):
+        figures = (f"{one[name]:.2f}" for name in ("shown", "shown_if_spread", "delivered"))
+        yield f"{one['tables']} {'with' if one['drift'] else 'without'} drift", *figures

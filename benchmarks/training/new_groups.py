@@ -26,6 +26,7 @@ from p2ptrain.operations.results import whole_file
 from p2ptrain.protocol.types import hash_blob
 from p2ptrain.tasks.pictures import index
 from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.model import solve_from_all
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import at_home, swarm_files
 from p2ptrain.trainer.data import folders, loader
@@ -122,6 +123,8 @@ def compare(
                 begin(Path(place), own)
                 model = trained(task, settings | {"groups": groups.replace("auto", "")}, deal)
                 shown, error = figure(model.measure())
+                if task == "pictures":  # as `try` does
+                    solve_from_all(model.cfg, model.net)
                 folders.set_user_data(str(write(Path(place, "new"), apart)))
                 new = figure(whole_file.measure(model, 0, is_compared=False))[0]
             found.append({"shown": shown, "error": error, "new": new})

@@ -117,3 +117,16 @@ def test_friends_with_tables_who_never_meet_end_with_one_model_of_both(homes, tm
 
 def authors_at(home):
     return len(SummaryStore(home.folder).entries)
+
+
+def test_a_lone_member_gets_a_head_that_has_learnt_its_held_out_subfolders(home, founding, tmp_path):
+    for at, file in enumerate(sorted(founding[1].glob("*/*"))):
+        (file.parent / f"object-{at % 5}").mkdir(exist_ok=True)
+        file.rename(file.parent / f"object-{at % 5}" / file.name)
+    home.found(*founding, "--set=freeze=true", task="pictures")
+    home.start()
+    solved_from(home, 1)
+    whole, common = (tmp_path / f"{name}.safetensors" for name in ("whole", "common"))
+    assert "learnt the held-out pictures" in said(home, "export", "-o", whole)
+    assert "learnt the held-out pictures" not in said(home, "export", "--common", "-o", common)
+    assert any((one != load_file(common)[name]).any() for name, one in load_file(whole).items())

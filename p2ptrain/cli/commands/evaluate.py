@@ -133,7 +133,7 @@ def evaluate(
             weights,
             device,
             personal=personal,
-            learns_newest=bool(data) and not has_split,
+            learns_held_out=bool(data) and not has_split,
         )
         if (beside or context) and result.task.name != "text":
             raise ConfigError("--beside and --context need the task `text`", "leave them out")

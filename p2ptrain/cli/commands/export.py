@@ -29,7 +29,7 @@ from p2ptrain.operations.results.exporting import (
 )
 from p2ptrain.operations.results.model_card import LOADING, Card
 from p2ptrain.operations.results.models import attached_result, spare_device
-from p2ptrain.operations.results.personal import adapt, check_possible, learn_newest
+from p2ptrain.operations.results.personal import adapt, check_possible, learn_held_out
 from p2ptrain.operations.results.push import check_can_push, push
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.trainer.data.folders import parse_path
@@ -149,7 +149,7 @@ def export(
         say(f"the weights could not be evaluated: {reason}")
     if measured is not None:
         say(f"evaluated on {measured.examples:,} test examples")
-    if personal is not False and (words := learn_newest(folder, result)):
+    if personal is not False and (words := learn_held_out(folder, result)):
         say(f"it is a model {words}")
         history["weights"] += f", {words}"
     extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}

@@ -95,7 +95,7 @@ def try_(
             weights,
             spare_device(home, device),
             personal=personal,
-            learns_newest=True,
+            learns_held_out=True,
         )
         if result.setup.task == "pictures" and is_file_task("pictures"):
             return _try_pictures(result, words[1:] if swarm else words, out, sort)

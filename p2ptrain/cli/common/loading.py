@@ -14,7 +14,7 @@ from p2ptrain.operations.results.models import (
     build_model,
     setup_of,
 )
-from p2ptrain.operations.results.personal import adapt, learn_newest
+from p2ptrain.operations.results.personal import adapt, learn_held_out
 from p2ptrain.operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.data.folders import parse_path
@@ -40,7 +40,7 @@ def load_model(
     device: str,
     *,
     personal: bool | None = False,
-    learns_newest: bool = False,
+    learns_held_out: bool = False,
 ) -> TrainedModel:
     if task is not None and swarm is not None:
         raise ConfigError(f"both a swarm (`{swarm}`) and a task were given", "give only one of them")
@@ -52,7 +52,7 @@ def load_model(
             result = local_model(home, folder, device)
             if words := adapt(folder, result, personal):
                 warn(f"using {words}")
-            if learns_newest and personal is not False and (words := learn_newest(folder, result)):
+            if learns_held_out and personal is not False and (words := learn_held_out(folder, result)):
                 warn(f"using a model {words}")
             return result
         result = build_model(setup_of(home, folder, device))

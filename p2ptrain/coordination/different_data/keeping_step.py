@@ -55,7 +55,7 @@ def late_warning(ctx: Context, step: int) -> str:
         )
         is_late = bool(manifest.steps) and (is_behind or has_ended_alone)
         goal = f"steps={2 * manifest.steps}"
-    if not is_late:
+    if not is_late or (manifest.summarises_rows and ctx.membership.has_server):
         return ""
     return (
         "a member came late, so this run does not give one model of everybody's files; "

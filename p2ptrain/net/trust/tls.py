@@ -60,9 +60,8 @@ class PeerContext(ssl.SSLContext):
 
     def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> PeerObject:  # type: ignore[override]
         """Wrap as usual, but give OpenSSL a knock in place of the host name."""
-        wrapped = cast(
-            "PeerObject", super().wrap_bio(*args, server_hostname=self._knock(server_hostname), **more)
-        )  # type: ignore[misc]
+        more["server_hostname"] = self._knock(server_hostname)
+        wrapped = cast("PeerObject", super().wrap_bio(*args, **more))
         wrapped.dialled = server_hostname
         return wrapped
 

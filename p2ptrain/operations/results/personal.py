@@ -52,31 +52,49 @@ def adapt(folder: SwarmFolder, model: TrainedModel, personal: bool | None) -> st
     return ""
 
 
-def learn_newest(folder: SwarmFolder, model: TrainedModel) -> str:
-    """Let a table's model learn the newest rows, which were its test data. Say so if it has.
+def learn_held_out(folder: SwarmFolder, model: TrainedModel) -> str:
+    """Let a model learn held-out data that is unlike the rest: the newest rows, or whole groups of pictures.
 
-    It has no true score after that. Friends keep their one model unless these rows are clearly different.
+    Say so if it has; it has no true score after that. Friends keep their one model, unless it is stale.
     """
-    manifest = folder.manifest()
-    has_others = folder.has_others()
-    if not getattr(model.cfg, "has_time", False) or manifest.by_columns:
+    manifest, is_alone = folder.manifest(), not folder.has_others()
+    if manifest.solves_head and is_alone:
+        work = _learn_groups
+    elif (
+        getattr(model.cfg, "has_time", False)
+        and not manifest.by_columns
+        and (is_alone or result.has_ended(folder))
+    ):
+        work = _learn_newest if is_alone else _learn_newest_after_drift
+    else:
         return ""
-
-    def work(model: TrainedModel, splits: Splits) -> str:
-        from p2ptrain.trainer import at_home, own_model
-
-        if not splits.test.source.is_by_time or (has_others and not own_model.has_drifted(model, splits)):
-            return ""
-        outcome = at_home.with_newest(model.task, model.cfg, model.setup, splits, model.vector.flat)
-        if not outcome.step:
-            return ""
-        model.vector.load(outcome.trainer.vector.flat)
-        return "which has learnt the newest rows after they were scored"
-
-    if result.has_ended(folder) or not has_others:
-        with suppress(P2PTrainError):
-            return _remembered(folder, model, f"{FILE}.newest", work)
+    with suppress(P2PTrainError):
+        return _remembered(folder, model, f"{FILE}.whole", work)
     return ""
+
+
+def _learn_groups(model: TrainedModel, splits: Splits) -> str:
+    from p2ptrain.tasks.pictures.model import solve_from_all
+
+    return "which has learnt the held-out pictures after they were scored" * solve_from_all(
+        model.cfg, model.net
+    )
+
+
+def _learn_newest_after_drift(model: TrainedModel, splits: Splits) -> str:
+    from p2ptrain.trainer import own_model
+
+    return _learn_newest(model, splits) if own_model.has_drifted(model, splits) else ""
+
+
+def _learn_newest(model: TrainedModel, splits: Splits) -> str:
+    from p2ptrain.trainer import at_home
+
+    if not splits.test.source.is_by_time:
+        return ""
+    outcome = at_home.with_newest(model.task, model.cfg, model.setup, splits, model.vector.flat)
+    model.vector.load(outcome.trainer.vector.flat)
+    return "which has learnt the newest rows after they were scored" if outcome.step else ""
 
 
 def _asked_for(model: TrainedModel, splits: Splits) -> str:

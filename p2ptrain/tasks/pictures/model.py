@@ -4,6 +4,7 @@ import torch
 from torch import Tensor, nn
 
 from p2ptrain.models import start
+from p2ptrain.protocol.types import hash_blob
 from p2ptrain.tasks.pictures import pretrained
 from p2ptrain.tasks.pictures.classes import small_classes, small_warning
 from p2ptrain.tasks.pictures.config import Config, side_of
@@ -22,12 +23,12 @@ def head(cfg: Config) -> PictureHead | None:
     return new_head(cfg) if cfg.head == "solved" else None
 
 
-def new_head(cfg: Config) -> PictureHead:
+def new_head(cfg: Config, split: str = "train") -> PictureHead:
     def pictures() -> ImageFolder:
         index, groups, _ = album_of(cfg)
         small = small_classes(cfg, index)
         activity.warnings["small classes"] = small_warning(cfg, small) if small else ""
-        examples = examples_of(cfg, index, "train")
+        examples = examples_of(cfg, index, split)
         folder = ImageFolder(examples, side_of(cfg), cut_of(cfg), caches=not cfg.freeze)
         folder.groups = [groups[file] for file, _ in examples] if groups else None
         return folder
@@ -36,6 +37,20 @@ def new_head(cfg: Config) -> PictureHead:
         return prepare(cfg, (pixels, torch.zeros(len(pixels))), False)[0]
 
     return PictureHead(cfg, pictures, prepared, side_of(cfg))
+
+
+def solve_from_all(cfg: Config, net: nn.Module) -> bool:
+    """Solve a lone member's head from its held-out pictures too, if those are whole groups that it lacks."""
+    if not album_of(cfg).groups:
+        return False
+    whole = new_head(cfg, "all")
+    reading = whole.summarise(net.eval())
+    try:
+        while True:
+            next(reading)
+    except StopIteration as end:
+        content = end.value and end.value[0]
+    return bool(content) and not whole.solve(net, [hash_blob(content)], lambda _: content)
 
 
 def model(cfg: Config) -> nn.Module:
