@@ -21,6 +21,7 @@ class Progress(Struct, frozen=True, kw_only=True):
         median member's if this node does not train.
     step_tokens, goal_tokens: the tokens in a step, and the goal if it is set in tokens; otherwise 0.
     surplus_tokens: what a crowd has trained beyond the planned pace. They do not count towards the goal.
+    expected_tokens: all that the finished model will hold, if that crowd stays.
     is_text: whether the model is a language model, whose perplexity is `exp(loss)`.
     steps_per_s, steps_per_day: over the last half hour; and over the last days, or else as planned.
     ends: estimated from the daily pace, or from the current one if the end is near or that is all there is.
@@ -40,6 +41,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     step_tokens: int = 0
     goal_tokens: int = 0
     surplus_tokens: int = 0
+    expected_tokens: int = 0
     is_text: bool = False
     is_finished: bool = False
     ends: float | None = None

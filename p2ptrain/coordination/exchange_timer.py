@@ -65,7 +65,7 @@ class ExchangeTimer:
 
     def on_met(self, ctx: Context, meeting: Meeting) -> None:
         """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
-        turns = ctx.manifest.steps or ctx.count.goal or TURNS_MAX
+        turns = ctx.manifest.steps or ctx.count.planned or TURNS_MAX
         self._began, self.turn, self._fragments = meeting.begun, (meeting.turn + 1) % turns, meeting.fragments
         # A partner that lags has little to give. It can still ask.
         lagging_s = USUAL_STEPS * ctx.pacing.gauges.step_s * (meeting.share < 0.5)

@@ -144,8 +144,8 @@ class Pacing:
             self.speedup.interrupt()
         # While the gain is below its aim, the others' batches lower the noise, which is worth as much.
         self.speedup.add(ctx.now, steps, gauges, gauges.rates(working), aim)
-        planned = self._manifest.steps or ctx.count.goal or math.inf
-        left = 1 - (ctx.count.total if ctx.count.goal else event.step + self.ahead) / planned
+        planned = self._manifest.steps or ctx.count.planned or math.inf
+        left = 1 - (ctx.count.total if ctx.count.planned else event.step + self.ahead) / planned
         first, fine_tunes = self._first_step + self.ahead, self._manifest.fine_tunes
         risen = steps / rule.rise_steps(first, is_muon=gauges.is_muon, fine_tunes=fine_tunes)
         self.gain = rule.next_gain(self.gain, aim / self._caution, self.members, risen, left)

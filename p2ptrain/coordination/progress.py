@@ -269,8 +269,8 @@ class Progress:
 
     def steps_left(self, ctx: Context, default: int) -> int:
         """Return the remaining steps, or `default` if the run has no planned length."""
-        if ctx.count.goal:
-            return max(0, ctx.count.goal - ctx.count.total)
+        if ctx.count.planned:
+            return max(0, ctx.count.planned - ctx.count.total)
         return max(0, ctx.manifest.steps - self.step) if ctx.manifest.steps else default
 
     def train(self, ctx: Context, steps: int) -> Train:
@@ -280,10 +280,10 @@ class Progress:
     def _ahead(self, ctx: Context) -> int:
         """Return how far the schedule is from this member's own steps."""
         manifest, count = ctx.manifest, ctx.count
-        if count.goal and manifest.corners:
+        if count.planned and manifest.corners:
             decayed = decay(manifest.corners, manifest.tokens, count.total * manifest.step_tokens)
-            return round(decayed * count.goal) - self.step
-        if count.goal and manifest.has_history:
+            return round(decayed * count.planned) - self.step
+        if count.planned and manifest.has_history:
             return count.total - self.step  # below 0 if its steps were small, or were lost
         return max(0, count.total - self.step)
 

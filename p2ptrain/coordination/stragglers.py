@@ -22,7 +22,7 @@ def wait_until(ctx: Context, least_s: Seconds, began: Seconds) -> Seconds:
     """
     if ctx.manifest.is_attached and "settle_s" not in ctx.manifest.strategy_config:
         return math.inf
-    return ctx.now + settle_s(least_s, 0.0 if ctx.count.goal else ctx.now - began)
+    return ctx.now + settle_s(least_s, 0.0 if ctx.count.planned else ctx.now - began)
 
 
 def awaits_stragglers(ctx: Context, until: Seconds) -> bool:

@@ -71,6 +71,8 @@ def done(progress: Progress) -> str:
         text = f"{share_done(progress)} of {amount(progress)}"
         if progress.surplus_tokens:
             text += f", and {rounded(progress.surplus_tokens)} more from extra help"
+            if not progress.is_finished and progress.expected_tokens:
+                text += f" ({rounded(progress.expected_tokens)} in all if it stays)"
     elif progress.steps:
         text = amount(progress) if progress.is_finished else f"{amount(progress)} so far"
     else:

@@ -54,8 +54,10 @@ Table = dict[bytes, int]
 
 
 class StepCount:
-    """One member's count. It does nothing if the `goal`, in steps of all members, is 0.
+    """One member's count. It does nothing without a goal in tokens.
 
+    planned: the steps of all members that end the run.
+    expected_surplus: the further steps that a crowd will have taken by then, if it stays.
     total: the steps that count under the rule. They set the learning rate and end the run.
     claimed: the steps if every member is believed, up to the goal. They are only displayed.
     step_s: the planned time of a step; 0 without a plan.
@@ -73,7 +75,8 @@ class StepCount:
         self._step_s, self._brief = step_s, brief
         self._allowed: dict[bytes, tuple[Seconds, int]] = {}
         self._first_heard_at = math.inf
-        self.goal, self.total, self.claimed = goal, 0, 0
+        self.planned, self.total, self.claimed = goal, 0, 0
+        self.expected_surplus = 0
         self._me, self._reports, self._membership = me, reports, membership
         self._table: Table = {}
         self._heard: dict[PeerId, Table] = {}
@@ -81,16 +84,21 @@ class StepCount:
         self._new_until: Seconds = 0.0
 
     @property
+    def goal(self) -> int:
+        """The steps that the finished model is expected to hold."""
+        return self.planned + self.expected_surplus
+
+    @property
     def is_reached(self) -> bool:
-        return 0 < self.goal <= self.total
+        return 0 < self.planned <= self.total
 
     def is_reached_by(self, peer: PeerId) -> bool:
         """Return whether a peer's own count has reached the goal."""
-        return 0 < self.goal <= sum(self._heard.get(peer, {}).values())
+        return 0 < self.planned <= sum(self._heard.get(peer, {}).values())
 
     def on_step(self, now: Seconds, step: int) -> list[Effect]:
         """Record the position of this member."""
-        if not self.goal:
+        if not self.planned:
             return []
         if not self._table.get(self._me[:TAG_BYTES]):
             self._new_until = now + NEW_S
@@ -99,10 +107,10 @@ class StepCount:
 
     def on_steps(self, now: Seconds, sender: PeerId, message: Steps) -> list[Effect]:
         """Record a peer's table."""
-        if not self.goal:
+        if not self.planned:
             return []
         self._first_heard_at = min(self._first_heard_at, now)
-        self._heard[sender] = {member: min(steps, self.goal) for member, steps in message.table}
+        self._heard[sender] = {member: min(steps, self.planned) for member, steps in message.table}
         return self._update(now)
 
     def send(self, peers: Iterable[PeerId]) -> list[Effect]:
@@ -112,7 +120,7 @@ class StepCount:
 
     def on_timer(self, now: Seconds) -> list[Effect]:
         """Send the table to all neighbours, and schedule the next time."""
-        if not self.goal:
+        if not self.planned:
             return []
         sent = self._update(now) or self.send(self._membership.audience(now))
         return [*sent, SetTimer(TIMER, EVERY_S * max(1.0, len(self._table) / SMALL_TABLE))]
@@ -127,7 +135,7 @@ class StepCount:
         if not memory.startswith(MARK):
             return memory
         table, rest = msgspec.msgpack.decode(memory[len(MARK) :], type=tuple[Table, bytes])
-        if self.goal:
+        if self.planned:
             self._raise(table)
         return rest
 
@@ -141,7 +149,7 @@ class StepCount:
         claims = _merged(self._as_planned(now, claims), self._table)
         everything = sum(claims.values())
         self._raise({member: min(steps, everything - steps) for member, steps in claims.items()})
-        self.claimed = min(self.goal, everything)
+        self.claimed = min(self.planned, everything)
         is_news, self._was_reached = self.is_reached and not self._was_reached, self.is_reached
         return self.send(peers) if is_news else []
 
@@ -174,7 +182,7 @@ class StepCount:
     def _claims(self) -> Table:
         """Return what each member says of itself, in its report or its table."""
         reports = (entry.report for entry in self._reports.entries())
-        reported = {one.sender[:TAG_BYTES]: min(one.message.step, self.goal) for one in reports}
+        reported = {one.sender[:TAG_BYTES]: min(one.message.step, self.planned) for one in reports}
         stated = {peer[:TAG_BYTES]: table.get(peer[:TAG_BYTES], 0) for peer, table in self._heard.items()}
         return _merged(_merged(reported, stated), self._table)
 

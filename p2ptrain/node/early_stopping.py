@@ -67,7 +67,7 @@ class StoppingState(Struct):
 
 def _is_on_its_way(ctx: Context) -> bool:
     """Return whether shared weights have yet to reach their tokens. One member cannot judge them."""
-    return bool(ctx.count.goal) and ctx.manifest.has_history
+    return bool(ctx.count.planned) and ctx.manifest.has_history
 
 
 def _has_just_stopped(ctx: Context, peer: PeerId) -> bool:
@@ -171,7 +171,7 @@ class EarlyStopping:
             and self._has_plateaued(ctx, replace(report, loss=latest))
         ):
             waited = f"{name} has not improved for {report.step - self._record.step:,} steps"
-            goal = "tokens" if ctx.count.goal else "steps"
+            goal = "tokens" if ctx.count.planned else "steps"
             aim = f"to continue, the founder can run `p2ptrain swarm set {goal}=N`"
             kept = (
                 "kept the best common model" if ctx.scores.has_mixed else f"kept the result, loss {loss:.4g}"

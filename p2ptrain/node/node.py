@@ -171,7 +171,9 @@ class Node(StrategyRunner):
         if context.manifest.has_history:  # its rounds know better why work is lost
             return context.board.warnings
         problems = () if context.is_alone() else context.pacing.outcomes.problems()
-        is_doubted = context.count.goal and context.count.claimed >= context.count.goal > context.count.total
+        is_doubted = (
+            context.count.planned and context.count.claimed >= context.count.planned > context.count.total
+        )
         return (*problems, step_count.DOUBTED) if is_doubted else problems
 
     def _view_peer(self, peer: PeerId, now: Seconds) -> PeerView:

@@ -39,7 +39,8 @@ def trained(run, host):
 def test_a_crowd_ends_on_time_with_more_tokens_and_the_planned_traffic():
     run = planned_for_two(6, parameters=20e6).until(0.3)
     assert "6 train where 2 were planned" in view(run.members[0]).activity
-    run.finish()
+    expected = run.members[0].node.context.count.goal * STEP_TOKENS
+    assert run.finish().tokens == pytest.approx(expected, rel=0.15)
     assert run.ended_at == pytest.approx(0.5 * HOUR, rel=0.1)
     assert run.tokens > 2.7 * run.manifest.tokens
     assert run.shown == pytest.approx(run.tokens, rel=0.05)

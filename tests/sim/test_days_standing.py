@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.days import books
-from p2ptrain.protocol.types import short
+from p2ptrain.protocol.types import PeerId, short
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco import messages
@@ -122,6 +122,19 @@ def test_only_most_members_with_standing_can_give_or_take_it():
         send(sender, run.server, SpotVerdicts(lies))
         run.world.run(run.world.now + 15)
         assert numbers(run, record(run).with_standing) == [0, 1, 2, 3]
+
+
+def test_a_verdict_from_outside_the_round_fails_nobody():
+    run = days([online(members(0, to=2), hours=(0, 1))], **FAST).until(0.1)
+    standings, judge, newcomer = (
+        engine_of(run.server).member.standings,
+        run.members[0].peer,
+        PeerId(bytes(32)),
+    )
+    standings.on_verdicts(judge, [SpotVerdict(newcomer, True, True, 1.0)], [newcomer])
+    assert not standings.has_failed(newcomer)
+    standings.on_verdicts(judge, [SpotVerdict(newcomer, False, False, 0.0)], [judge, newcomer])
+    assert standings.has_failed(newcomer)
 
 
 def test_a_blind_judge_shuts_nobody_out():

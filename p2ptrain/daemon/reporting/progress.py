@@ -173,6 +173,7 @@ class ProgressTracker:
             step_tokens=manifest.step_tokens,
             goal_tokens=manifest.tokens,
             surplus_tokens=surplus_steps * manifest.step_tokens,
+            expected_tokens=self._node.context.count.goal * manifest.step_tokens,
             is_joint=is_joint,
             is_text=manifest.task in TEXT_TASKS,
             is_finished=is_finished,

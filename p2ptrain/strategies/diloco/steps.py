@@ -49,7 +49,7 @@ class Steps:
             return train
         # A member that was away would undo, at its high rate, what the others gain from their low one.
         lag = record.step - own.step
-        if lag > ROUND_STEPS and not self._ctx.count.goal:
+        if lag > ROUND_STEPS and not self._ctx.count.planned:
             train = replace(train, ahead=max(train.ahead, lag))
         if self._config.scale_lr:
             train = replace(train, members=members)
@@ -81,6 +81,6 @@ class Steps:
         if record is None or not record.step_s or not member.goal:
             return math.inf
         left_s = self._own.steps_left(self._ctx, 0) * record.step_s
-        if self._ctx.count.goal:  # a goal in tokens is reached by all together
+        if self._ctx.count.planned:  # a goal in tokens is reached by all together
             return left_s / member.advancing(max(1, len(record.weighed)))
         return left_s

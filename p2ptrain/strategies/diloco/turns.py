@@ -39,7 +39,7 @@ class Turns:
         ctx = self._ctx
         plan = ctx.manifest.plan
         if (
-            not (ctx.manifest.learns_from_all and ctx.count.goal)
+            not (ctx.manifest.learns_from_all and ctx.count.planned)
             or plan is None
             or not (plan.people and plan.days)
         ):
@@ -49,8 +49,8 @@ class Turns:
         if turn is None or self._is_next_due(turn, unix_time, steps, plan.people):
             turn = self.current = Turn(unix_time, samples, steps)
         # A run that was lengthened needs more days than were planned.
-        days = ctx.count.goal * plan.step_s / (plan.people * 3600 * (plan.hours or 24))
-        length = ctx.scores.weight(ctx.me) * ctx.count.goal / plan.people / max(plan.days, days)
+        days = ctx.count.planned * plan.step_s / (plan.people * 3600 * (plan.hours or 24))
+        length = ctx.scores.weight(ctx.me) * ctx.count.planned / plan.people / max(plan.days, days)
         return max(0, math.ceil(length - (samples - turn.samples) / self._batch))
 
     @staticmethod

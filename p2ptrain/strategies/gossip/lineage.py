@@ -26,7 +26,7 @@ class Youth:
             usual = ctx.pacing.interval(TEXT_APART, overlaps=True)
             # A newcomer's first exchange shows a slow uplink. As in a plan, it counts as half an interval.
             self._interval = max(usual, 2 * step) if snapshot_age <= usual else usual
-        planned = ctx.manifest.steps or ctx.count.goal / ctx.pacing.members or math.inf
+        planned = ctx.manifest.steps or ctx.count.planned / ctx.pacing.members or math.inf
         return step <= min(YOUNG_EXCHANGES * self._interval, planned / 2)
 
 

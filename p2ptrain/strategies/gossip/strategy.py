@@ -97,7 +97,9 @@ class Strategy:
             self._own.restore(ctx, memory.keep, memory.lr_scale)
             averaging.mixing, averaging.age.offset = memory.mixing, memory.older
             self._push_sum.mass.now, self._has_averaged = memory.mass, memory.has_averaged
-        begun = averaging.start(manifest.seed, ready.numbers, self._turn_at(manifest.steps or ctx.count.goal))
+        begun = averaging.start(
+            manifest.seed, ready.numbers, self._turn_at(manifest.steps or ctx.count.planned)
+        )
         if (settings := self._config.in_lockstep) and not self._config.exchange_steps:
             fields = {"settings": ", ".join(settings), "steps": self._config.round_steps}
             begun.append(Note("fixed_interval", fields))
@@ -231,7 +233,7 @@ class Strategy:
         if self._timing is not None:
             lag = ctx.pacing.align(ctx, self._averaging.age.at(self._own.step) + self._own.discarded)
             is_late = slow_line.is_late(ctx, self._exchange.usual_s)
-            train = replace(train, round=0, ahead=train.ahead if ctx.count.goal else lag, is_late=is_late)
+            train = replace(train, round=0, ahead=train.ahead if ctx.count.planned else lag, is_late=is_late)
         return [*effects, train]
 
     def _scores_mixtures(self, ctx: Context) -> bool:
@@ -364,7 +366,7 @@ class Strategy:
 
     def _on_peer_turn(self, ctx: Context, turn: int) -> None:
         """Join the final averaging if a peer has already started it."""
-        if self._phase is Phase.SETTLE and turn >= self._turn_at(ctx.count.goal or self._own.step):
+        if self._phase is Phase.SETTLE and turn >= self._turn_at(ctx.count.planned or self._own.step):
             self._begin_consensus(ctx)
 
     def _answer_when_done(self, sender: PeerId, swap: Swap) -> list[Effect]:
@@ -542,20 +544,22 @@ class Strategy:
         self._turns.forget()
         self._ending.begin_waiting(ctx)
         # This node may have missed the end, or the whole run.
-        if ctx.count.goal and not (self._different and ctx.pacing.outcomes.is_mixing):
+        if ctx.count.planned and not (self._different and ctx.pacing.outcomes.is_mixing):
             self._catch_up.reopen()
         return [*self._own.evaluate("own"), SetTimer("turn", 0.0)]
 
     def _begin_consensus(self, ctx: Context) -> None:
         self._phase = PHASES[self._phase, "others done, or waited long enough"]
         self._timing = self._timing and ExchangeTimer()  # forget the partners' requests to wait
-        self._turns.begin(self._turn_at(ctx.count.goal or self._own.step), self._ending.begin_averaging(ctx))
+        self._turns.begin(
+            self._turn_at(ctx.count.planned or self._own.step), self._ending.begin_averaging(ctx)
+        )
 
     def _settle(self, ctx: Context) -> list[Effect]:
         """Wait for stragglers, average without training, and finish."""
         if self._phase is Phase.SETTLE:
-            result = self._catch_up.fetch_furthest(ctx, 0, finished=True) if ctx.count.goal else []
-            if self._ending.is_waiting(ctx) or (ctx.count.goal and self._catch_up.is_busy):
+            result = self._catch_up.fetch_furthest(ctx, 0, finished=True) if ctx.count.planned else []
+            if self._ending.is_waiting(ctx) or (ctx.count.planned and self._catch_up.is_busy):
                 return [*result, SetTimer("turn", 0.5)]
             self._begin_consensus(ctx)
         if self._phase is not Phase.CONSENSUS or self._exchange.meeting or self._push_sum.incoming.meeting:

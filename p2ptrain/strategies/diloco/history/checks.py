@@ -66,7 +66,7 @@ def ends_early(member: Member, ended: int, progress: int) -> bool:
 
     Another goal than today's may have ended the history once, and means nothing now.
     """
-    is_short = 0 < member.ctx.count.goal == ended and progress < member.goal_work
+    is_short = 0 < member.ctx.count.planned == ended and progress < member.goal_work
     return is_short and not member.is_overdue(CLOCKS_S)
 
 

@@ -30,6 +30,7 @@ from p2ptrain.strategies.diloco.history.records import Records
 from p2ptrain.strategies.diloco.history.resting import Resting
 from p2ptrain.strategies.diloco.history.rivals import Rivals
 from p2ptrain.strategies.diloco.history.states import State
+from p2ptrain.strategies.diloco.history.surplus import expected_surplus
 from p2ptrain.strategies.diloco.history.watch import Watch
 from p2ptrain.strategies.diloco.messages import Record
 from p2ptrain.strategies.diloco.rounds import schedule
@@ -93,7 +94,7 @@ class Engine:
             rule,
             ready,
             serves=serves,
-            has_buffers=ready.numbers > ready.parameters and not ctx.count.goal,
+            has_buffers=ready.numbers > ready.parameters and not ctx.count.planned,
             stored=ctx.board.catalogue,
         )
         ctx.membership.allow_busy(CONNECTIONS)
@@ -363,6 +364,7 @@ class Engine:
             work += member.local_work
         board.steps = work // member.work.batch if member.has_weights else board.steps
         board.surplus_steps = member.history.applied.surplus // member.work.batch
+        self._ctx.count.expected_surplus = expected_surplus(member, record) // member.work.batch
         board.is_current = member.has_weights and not following.is_outdated
         board.is_shared = record is not None and self._ctx.me in record.members and not member.is_stalled
         board.has_ended = member.has_ended

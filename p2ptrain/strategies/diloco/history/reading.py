@@ -61,7 +61,7 @@ class Reading:
     def __init__(self, member: Member, ready: TrainerReady) -> None:
         self._member = member
         self._start = ready.data_start
-        goal = member.ctx.count.goal * ready.batch
+        goal = member.ctx.count.planned * ready.batch
         joined = max(1, math.ceil(goal / PASSES_MAX / max(1, ready.data_examples)))
         self._pass = member.pass_examples = joined * ready.data_examples
         self._home = joined * ready.data_start

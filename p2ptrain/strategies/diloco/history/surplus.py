@@ -17,6 +17,7 @@ from p2ptrain.protocol.manifest import Dates, Plan
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco.history import limits
+from p2ptrain.strategies.diloco.messages import Record
 from p2ptrain.strategies.diloco.state.member import LONG_CYCLES, Member
 
 
@@ -54,3 +55,14 @@ class Surplus:
             first_day = 0.0
         passed = max(0.0, member.unix_time - dates.begins) / max(1, dates.ends - dates.begins)
         return first_day + passed * (member.goal_work - first_day)
+
+
+def expected_surplus(member: Member, record: Record | None) -> int:
+    """Return the surplus at the run's end if a record's members stay, and train at the planned speed."""
+    position, manifest = member.history.applied, member.ctx.manifest
+    training = len(record.members) - len(record.named_by(record.failing)) if record else 0
+    if manifest.dates is None or not training:
+        return position.surplus
+    coming = (training / member.advancing(training) - 1) * max(0, member.goal_work - position.progress)
+    most = manifest.dates.tokens_max / manifest.example_tokens - member.goal_work
+    return max(position.surplus, round(min(position.surplus + coming, most)))

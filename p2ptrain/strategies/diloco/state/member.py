@@ -238,7 +238,7 @@ class Member:
         """Whether this member can see for itself that a leader who ends the run takes little from it."""
         count = self.ctx.count
         return self.work.is_done or 0 < NEAR_END * self.goal <= (
-            count.total if count.goal else self.work.step
+            count.total if count.planned else self.work.step
         )
 
     @property
@@ -342,7 +342,7 @@ class Member:
     @property
     def goal_work(self) -> int:
         """The progress that reaches a goal in tokens; 0 without one."""
-        return self.ctx.count.goal * self.work.batch
+        return self.ctx.count.planned * self.work.batch
 
     @property
     def least_share(self) -> float:

@@ -73,7 +73,7 @@ class Standings:
 
     def on_verdicts(self, judge: PeerId, verdicts: Iterable[SpotVerdict], here: Collection[PeerId]) -> None:
         """Weigh a judge's verdicts against those of the others that are `here`, in the round."""
-        if not self.has(judge):
+        if not (self.has(judge) and judge in here):  # it repeats them once it is in the round
             return
         for verdict in verdicts:
             peer = verdict.peer

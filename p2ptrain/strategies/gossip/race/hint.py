@@ -48,7 +48,7 @@ class RateHint:
         is_dead = steps >= DEAD_STEPS and min(losses) >= self._untrained
         has_risen = steps > 0 and all(is_ruined(one, self._best) for one in losses)
         has_risen &= not ctx.has_partners_with_other_data
-        is_early = self._last_step <= EARLY_SHARE * (manifest.steps or ctx.count.goal or UNPLANNED_STEPS)
+        is_early = self._last_step <= EARLY_SHARE * (manifest.steps or ctx.count.planned or UNPLANNED_STEPS)
         self._last_step = steps
         had_hint = bool(self.text)
         if is_early and steps and (is_dead or has_risen or not math.isfinite(own.loss)):
