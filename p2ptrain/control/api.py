@@ -434,6 +434,7 @@ class Point(Struct, frozen=True, kw_only=True):
     compute_s: time spent training.
     exchange_s: time spent fetching, evaluating or mixing weights instead. The remainder was spent waiting.
     speedup: the speed of all `computers` relative to this one alone; see `TogetherView`.
+    metrics: the task's own, beside `loss`, as a JSON object; empty if it has none.
     """
 
     time: float
@@ -455,6 +456,7 @@ class Point(Struct, frozen=True, kw_only=True):
     measured_step: int | None = None
     computers: int = 1
     speedup: float | None = None
+    metrics: str = ""
 
 
 class Turn(Struct, frozen=True, kw_only=True):

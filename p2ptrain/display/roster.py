@@ -30,6 +30,8 @@ STATES = {
     "no_device": State(FAILING, "its GPU is missing"),
     "no_memory": State(FAILING, "it has too little memory"),
     "gpu_fault": State(FAILING, "its GPU computes wrongly"),
+    "no_task": State(FAILING, "it lacks the task's module"),
+    "other_task": State(FAILING, "it has another version of the task"),
     "crashed": State(FAILING, "its trainer has crashed"),
     "helping": State("helping", "does not train"),
     "serving": State("server"),

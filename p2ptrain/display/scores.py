@@ -1,5 +1,7 @@
 """Says which weights are the result, and whose data a score is from."""
 
+from collections.abc import Mapping
+
 from p2ptrain.control.api import ResultView, Status
 from p2ptrain.coordination.chat_steps import Unseen
 from p2ptrain.coordination.different_data.scores import Overall
@@ -110,3 +112,8 @@ def tested_on(status: Status) -> str:
     if node.is_personal:
         return "test data like this node's"
     return "your own test data" if node.has_own_data else "test data"
+
+
+def own_metrics(metrics: Mapping[str, float]) -> str:
+    """Name a task's own metrics, as in `dice 0.8612, iou 0.7743`."""
+    return ", ".join(f"{clean(name)} {value:.4g}" for name, value in metrics.items())

@@ -156,7 +156,7 @@ class ChatsView(Struct, frozen=True):
 class NodeView(Struct, frozen=True):
     """This node's status. `state` is one word, `reason` explains it, and `until` is its end, if known.
 
-    loss, accuracy: on validation data, after `measured_step` steps.
+    loss, accuracy, metrics: on validation data, after `measured_step` steps. The last are the task's own.
     is_personal: whether the result is meant for, and tested on, data like this node's part.
     trained_alone: whether it finished without any peer's weights in its result.
     partners: the reachable members that train, if `reason` only describes them; otherwise None.
@@ -208,4 +208,5 @@ class NodeView(Struct, frozen=True):
     overall: Overall | None = None
     race: str = ""
     chats: ChatsView | None = None
+    metrics: dict[str, float] = {}
     adopted_from: str = ""

@@ -28,7 +28,7 @@ from p2ptrain.protocol.effects import Effect, Halt, Note, Send, SetTimer, Sign, 
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import MOVES, Contact, Leave, Move, News, Report, Steps
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_text, short
+from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_text, remember, short
 
 __all__ = ["Node", "NodeSetup"]
 
@@ -36,6 +36,9 @@ _DEPARTURE_TIMER = "departure"
 
 _NUDGE = inputs.TimerFired("")
 """Lets the strategy notice a change in its context."""
+
+METRICS_KEPT = 256
+"""A report may repeat the loss of weights that were evaluated so many others ago."""
 
 
 class Node(StrategyRunner):
@@ -127,6 +130,7 @@ class Node(StrategyRunner):
             parameters=self._parameters,
             peers=tuple(self._view_peer(peer, now) for peer in others),
             is_personal=self._tested_on is Split.ALIKE,
+            metrics=self._metrics.get(last.loss, {}) if last else {},
             measured_step=self._measured_step if last else None,
             together=self.context.pacing.view(),
             trained_alone=self._trained_alone,
@@ -411,8 +415,9 @@ class Node(StrategyRunner):
 
     def _on_evaluated(self, event: inputs.Evaluated) -> list[Effect]:
         event = event.believable()
+        for loss, metrics in zip(event.losses, event.metrics, strict=False):
+            remember(self._metrics, loss, metrics, METRICS_KEPT)
         if not self._requests.asker_of(event.tag):
-            self._has_evaluated = True
             self._ending.on_evaluated(event)
         return self._on_reply(event)
 

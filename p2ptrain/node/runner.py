@@ -125,7 +125,7 @@ class StrategyRunner:
         self._last_move: Move | None = None
         self._saved_step = self._measured_step = 0
         self._saved_work: int | None = None  # others' work changes the weights too
-        self._has_evaluated = False
+        self._metrics: dict[float, dict[str, float]] = {}  # by the loss beside which they were measured
         self._trained_alone = False
         self._departure: inputs.Paused | inputs.Leaving | None = None
 
@@ -271,8 +271,8 @@ class StrategyRunner:
         )
         if last is not None:
             self._run.must_announce |= self._flags(report) != self._flags(last)
-        if self._has_evaluated or last is None or report.loss != last.loss:
-            self._measured_step, self._has_evaluated = report.step, False  # other reports repeat the loss
+        if last is None or report.loss != last.loss:
+            self._measured_step = report.step  # other reports repeat the loss
         if kept and kept.step is not None:
             self._measured_step = kept.step
         self._run.report = report

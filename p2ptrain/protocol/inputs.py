@@ -179,6 +179,7 @@ class Evaluated(Input, frozen=True):
         per-example losses are unavailable, and empty if not computed.
     seconds: how long the evaluation interrupted training.
     answers: the share of chats' answers that are right word for word; empty for other data.
+    metrics: the task's own, by name; empty if it has none.
     """
 
     tag: str
@@ -190,6 +191,7 @@ class Evaluated(Input, frozen=True):
     seconds: Seconds = 0.0
     differences: tuple[float, ...] = ()
     answers: tuple[float, ...] = ()
+    metrics: tuple[dict[str, float], ...] = ()
 
     def believable(self) -> Evaluated:
         """Replace values that peers would reject: losses with inf, and accuracies with NaN."""

@@ -115,6 +115,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     objective: whose loss a member lowers if members' data differ: that of `all`, or its `own`, by refusing
         what raises it.
     protocol: the protocol's number when the manifest was made. Only `migrations/` goes by it.
+    pins_version: `task_version` is that of the founder's own task, and `task_config` has all its settings.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -144,6 +145,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     ends_at: Natural = 0
     objective: Literal["all", "own"] = "all"
     protocol: Natural = PROTOCOL
+    pins_version: bool = False
 
     @property
     def has_history(self) -> bool:

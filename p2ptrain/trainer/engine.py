@@ -443,7 +443,8 @@ class Engine:
         seconds = self._clock() - started + self._copying_s * (effect.refs == (SNAPSHOT,))
         answers = tuple(score.answers for score in scores if not math.isnan(score.answers))
         figures = losses, errors, accuracies, tuple(distances)
-        return inputs.Evaluated(effect.tag, *figures, len(examples), seconds, differences, answers)
+        metrics = tuple(dict(score.metrics) for score in scores) if any(one.metrics for one in scores) else ()
+        return inputs.Evaluated(effect.tag, *figures, len(examples), seconds, differences, answers, metrics)
 
     def _compare(
         self, effect: effects.Evaluate, score: Callable[[], Score]

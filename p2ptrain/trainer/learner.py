@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol.inputs import Layer
+from p2ptrain.protocol.types import clean
 from p2ptrain.trainer import data_record, device, token_bytes
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import folders
@@ -23,7 +24,7 @@ from p2ptrain.trainer.sampling import gallery_reply, sample
 from p2ptrain.trainer.scoring import predicted_by
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.sentences import whole_sentence
-from p2ptrain.trainer.task import find, user_code
+from p2ptrain.trainer.task import OtherVersionError, find, user_code
 from p2ptrain.trainer.training.data_parallel import HelperProcesses
 from p2ptrain.trainer.training.memory import limit_gpu_memory
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
@@ -131,6 +132,11 @@ class _TextEvaluator:
 def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
     """Build the task's model and load its data. See `Engine` for the errors."""
     task = find(setup.task, setup.format)
+    if setup.pins_version and task.version != setup.task_version:
+        raise OtherVersionError(
+            f"the task has version {task.version} here, and the swarm's has {clean(setup.task_version)}",
+            "get the founder's code, or begin another run with `p2ptrain start --task … --name NEW`",
+        )
     cfg = task.configure(setup.task_config)
     devices = device.choose_all(setup.device)
     primary = devices[0]

@@ -1,5 +1,6 @@
 """A trained model, its evaluation and its card."""
 
+import dataclasses
 import hashlib
 import math
 import time
@@ -57,6 +58,7 @@ class Evaluation(Struct, frozen=True):
     scorecard: further scores of a table's or a picture's model.
     caveats: why the score may not be that on new data, in sentences.
     answers: for chats with short answers, the share that is right word for word. `accuracy` counts tokens.
+    metrics: the task's own.
     """
 
     loss: float
@@ -70,13 +72,14 @@ class Evaluation(Struct, frozen=True):
     scorecard: Scorecard | None = None
     caveats: tuple[str, ...] = ()
     answers: float | None = None
+    metrics: dict[str, float] = {}
 
 
 class ModelCard(Struct, frozen=True, kw_only=True):
     """The model card of a weights file. Keys are only ever added. None means unknown.
 
     settings: overrides of the task's defaults. loss, error, accuracy: on the test data.
-    is_personal, caveats, answers: see `Evaluation`.
+    is_personal, caveats, answers, metrics: see `Evaluation`.
     data_licence: the data's terms, which matter when sharing the weights.
     weights: whether they are a swarm's last or its best, in words.
     """
@@ -106,6 +109,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     weights: str = ""
     caveats: tuple[str, ...] = ()
     answers: float | None = None
+    metrics: dict[str, float] = {}
 
 
 @dataclass
@@ -189,7 +193,7 @@ class TrainedModel:
         accuracy, error = score.accuracy, score.accuracy_error
         seconds, is_personal = time.perf_counter() - started, self.is_personal and split == "test"
         measured = Evaluation(score.loss, score.error, accuracy, error, len(examples), seconds, is_personal)
-        measured = replace(measured, caveats=examples.source.caveats)
+        measured = replace(measured, caveats=examples.source.caveats, metrics=dict(score.metrics))
         if token_bytes:
             measured = replace(measured, bits_per_byte=score.loss / math.log(2) / token_bytes)
         if getattr(self.cfg, "has_short_answers", False) and not math.isnan(score.answers):
@@ -254,6 +258,8 @@ def build(setup: Setup) -> TrainedModel:
     With the device `auto`, it is on the CPU if the GPU has no room for it.
     """
     task = find(setup.task, setup.format)
+    if setup.pins_version:  # the weights are of that version, whatever the file says by now
+        task = dataclasses.replace(task, version=setup.task_version)
     cfg = task.configure(setup.task_config)
     device = choose_all(setup.device)[0]
     if device.type == "cpu" or torch_names(setup.device) != "auto":

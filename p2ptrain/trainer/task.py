@@ -47,6 +47,14 @@ LINE_CHARS_MAX = 300
 CHECK_HINT = "run `p2ptrain task check` to find the cause"
 
 
+class MissingTaskError(ManifestError):
+    """The task's module is not on this computer."""
+
+
+class OtherVersionError(ManifestError):
+    """The task here is not in the swarm's version."""
+
+
 def added_setting[T](default: T) -> T:
     """Declare a config field that is left out of checkpoints' fingerprints while it has its default."""
     return field(default=default, metadata={"added": True})
@@ -76,8 +84,8 @@ class Task:
             the same on every peer; each takes a part and holds some of it out. `Examples` in
             `trainer/data/loader.py` lists optional extras.
         loss: `loss(net, batch)` returns a loss or (loss, metrics). The loss is a scalar or, preferably, one
-            value per example, which makes its standard error exact. The metric "accuracy", in either form, is
-            shown to the user.
+            value per example, which makes its standard error exact. Metrics, in either form, are shown to the
+            user.
         config: a frozen dataclass of bool, int, float and str, whose values go into the manifest. It may
             inherit the training settings from `Recipe`.
         optimizer: `optimizer(net, cfg)` builds the optimiser. Defaults to the one that the config names, with
@@ -204,7 +212,7 @@ def check_known(reference: str) -> None:
     refuse_attached(reference)
     if ":" not in reference and reference not in _built_in() and reference not in _installed():
         hint = suggest(reference, known(), "; or name your own as MODULE:NAME, such as my_net:task")
-        raise ManifestError(f"there is no task `{reference}` here", hint)
+        raise MissingTaskError(f"there is no task `{reference}` here", hint)
 
 
 def find(reference: str, manifest_format: int = 2) -> Task:
@@ -217,7 +225,7 @@ def find(reference: str, manifest_format: int = 2) -> Task:
     try:
         if ":" in reference:
             found = pkgutil.resolve_name(reference)
-        elif _is_built_in(reference):
+        elif is_built_in(reference):
             module = importlib.import_module(f"p2ptrain.tasks.{reference}")
             if hasattr(module, "__path__"):
                 module = importlib.import_module(f"{module.__name__}.task")
@@ -225,7 +233,7 @@ def find(reference: str, manifest_format: int = 2) -> Task:
         else:
             found = _installed()[reference].load()
     except (ImportError, AttributeError, ValueError) as error:
-        raise ManifestError(
+        raise MissingTaskError(
             f"the task `{reference}` cannot be loaded: {error}",
             "install its package, or run this in the folder that contains its module",
         ) from error
@@ -249,7 +257,7 @@ def _built_in() -> list[str]:
     return [module.name for module in pkgutil.iter_modules(package.__path__)]
 
 
-def _is_built_in(reference: str) -> bool:
+def is_built_in(reference: str) -> bool:
     return reference in _built_in() and (reference not in FILE_TASKS or is_file_task(reference))
 
 
@@ -277,7 +285,7 @@ class TaskPackage(Struct, frozen=True):
 
 def package_of(reference: str) -> TaskPackage:
     """Find the package of a task that has already been loaded."""
-    is_installed = ":" not in reference and not _is_built_in(reference)
+    is_installed = ":" not in reference and not is_built_in(reference)
     name = _installed()[reference].value if is_installed else reference if ":" in reference else "p2ptrain"
     top = name.partition(":")[0].partition(".")[0]
     module = sys.modules.get(top)

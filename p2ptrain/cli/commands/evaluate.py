@@ -165,6 +165,7 @@ def evaluate(
             of_labels = doubt_lines(metrics["doubtful_labels"])
     others = [whole_file.measure_other(one, metrics["context"], cfg, device) for one in beside]
     lines = [*map(_described, [metrics, *others]), *map(by_source.described, metrics.get("sources", ()))]
+    lines += filter(None, [scores.own_metrics(metrics.get("metrics", {}))])
     if card := metrics.get("scorecard"):
         card = card if data or task or weights or personal else _with_gain(find_swarm(home, swarm), card)
         metrics["scorecard"] = card

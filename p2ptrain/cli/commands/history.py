@@ -10,6 +10,7 @@ import msgspec
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.output import json_option, say, warn, write_json
 from p2ptrain.control.api import Point, Turn
+from p2ptrain.display import scores
 from p2ptrain.display.formatting import evenly_spaced, human_bytes, number, percent, table
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import find_swarm
@@ -33,19 +34,29 @@ def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) 
         write_json({"swarm": folder.swarm.hex(), "points": points, "turns": turns}, json_file)
     elif as_csv:
         writer = csv.writer(sys.stdout, lineterminator="\n")
-        writer.writerow(Point.__struct_fields__)
-        writer.writerows(map(msgspec.structs.astuple, points))
+        names = list(dict.fromkeys(name for one in points for name in _metrics_of(one)))
+        writer.writerow([*Point.__struct_fields__[:-1], *names])
+        writer.writerows(
+            [*msgspec.structs.astuple(one)[:-1], *map(_metrics_of(one).get, names)] for one in points
+        )
     else:
         click.echo(format_history(points))
         if points and points[-1].test_loss is not None:
             last = points[-1]
-            click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on test data")
+            data = "the script's held-out data" if folder.manifest().is_attached else "test data"
+            click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on {data}")
+        if points and (metrics := _metrics_of(points[-1])):
+            click.echo(f"on held-out data: {scores.own_metrics(metrics)}")
         card = scorecard_file.read(folder.checkpoint, points[-1].test_loss if points else None)
         for caveat in data_record.caveats(folder.checkpoint, card):
             warn(caveat)
         say("LOSS and ACCURACY are on held-out data, shown when new; ↑, ↓ and ROUNDS reset at each start")
         if turns:
             click.echo(f"\nlineage of the local weights\n{format_lineage(turns[-HISTORY_ROWS:])}")
+
+
+def _metrics_of(point: Point) -> dict[str, float]:
+    return msgspec.json.decode(point.metrics or "{}", type=dict[str, float])
 
 
 def format_history(points: list[Point]) -> str:

@@ -63,9 +63,9 @@ def join(
     ask = not yes and sys.stdin.isatty()
     # Scripts that pass a bare word start the daemon themselves, or attach their own loop.
     starts = not no_start and (ask or is_listed_id(text) or bool(invitation and invitation.pages))
-    running = daemon_status(home) if starts else None
+    running = daemon_status(home) if starts or explicit else None
     if invitation is not None and not (yes or ask):
-        confirm_without_terminal(invitation.invite, what_follows(running) if starts else "")
+        confirm_without_terminal(invitation.invite, what_follows(running) if starts or explicit else "")
     if starts and invitation and not path and _is_settled(home, invitation, running):
         return
     identity = own_identity(home)
@@ -78,7 +78,7 @@ def join(
         data=path,
         trusted=trusted,
         running=running,
-        starts=starts,
+        starts=starts or explicit,
         insists=explicit,
         here=start_now and not detach,
         yes=yes,

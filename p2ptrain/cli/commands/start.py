@@ -1,6 +1,7 @@
 """`start`: train in a swarm, or alone until others join."""
 
 from contextlib import suppress
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -38,6 +39,7 @@ from p2ptrain.operations.stopping import (
     wait_for_exit,
     wait_for_hand_over,
 )
+from p2ptrain.operations.swarms.joining import may_stop
 from p2ptrain.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -130,6 +132,12 @@ def start(
         swarm, publication, running = preparing.prepare(home, swarm, running, options, upload, _stop)
     elif running is not None and swarm is not None:
         refuse_to_switch(running, find_swarm(home, swarm))
+    elif running is not None and _has_joined_since(running, wanted := find_swarm(home, None)):
+        if not may_stop(running):
+            refuse_to_switch(running, wanted)
+        say(f"saving and stopping the run in `{running.swarm.name}`, since you have joined `{wanted.title}`")
+        _stop()
+        running = None
     if not started_by:
         _mention_changes(home, swarm, yes)
     if running is not None:
@@ -168,6 +176,13 @@ def _describes_swarm(options: dict[str, Any]) -> bool:
     names = ("data", "task_set", "share_data", "server", "strategy", "objective", *group_wishes.NAMES)
     has_goal = options["steps"] is not None or options["tokens"] is not None
     return has_goal or any(options[name] for name in names)
+
+
+def _has_joined_since(running: Status, folder: SwarmFolder) -> bool:
+    """Return whether a swarm was joined while the daemon ran another. `join` has then said to run `start`."""
+    is_other = folder.swarm.hex() != running.swarm.id and folder.root() is None
+    joined_at, started_at = map(datetime.fromisoformat, (folder.record().joined_at, running.started_at))
+    return is_other and joined_at >= started_at
 
 
 def _stop() -> None:

@@ -154,6 +154,7 @@ def format_status(status: Status, now: float | None = None) -> str:
         ("work", run_summary.work(status, now)),
         ("progress", progress.sentence(run, now)),
         ("model", curve.trend(status.account)),
+        ("metrics", scores.own_metrics(status.node.metrics)),
     ]
     lines.insert(0, ("overall", scores.overall(node, is_text=run.is_text)))
     lines.append(("credit", formatting.credit(status.credit)))

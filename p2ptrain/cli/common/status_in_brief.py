@@ -34,6 +34,7 @@ def describe(status: Status) -> str:
         ("work", "" if node.state == "finished" else run_summary.work(status, now)),
         ("score", _score(status)),
         ("classes", scorecard.failing(status.scorecard)),
+        ("metrics", scores.own_metrics(status.node.metrics)),
         ("worth it?", scorecard.worth(status.scorecard)),
         (
             "progress",

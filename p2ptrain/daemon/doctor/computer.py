@@ -208,7 +208,7 @@ def task(manifest: Manifest, found: ProbeResult) -> Finding:
         return failure("task", seen, repair)
     if not found.task_version:
         return skipped("task", f"{manifest.task}: not checked, see gpu")
-    if found.task_version != manifest.task_version:
+    if manifest.pins_version and found.task_version != manifest.task_version:
         wanted = f"the swarm trains version {manifest.task_version}"
         seen = f"{manifest.task} is installed in version {found.task_version}, {wanted}"
         return failure("task", seen, "install the package version that the swarm uses")

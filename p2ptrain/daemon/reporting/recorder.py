@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
 
+import msgspec
+
 from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
 from p2ptrain.daemon.reporting.logs import QUIET, RingBuffer, describe, events, logger, sentence
 from p2ptrain.display.formatting import evenly_spaced
@@ -117,6 +119,7 @@ class TrainingMeter:
             rounds=self._rounds,
             compute_s=round(self._time.compute_s, 3),
             exchange_s=round(self._time.exchange_s, 3),
+            metrics=msgspec.json.encode(node.metrics).decode() if node.metrics else "",
             measured_step=node.measured_step,
             computers=node.together.computers,
             speedup=node.together.speedup,

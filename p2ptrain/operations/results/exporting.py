@@ -108,6 +108,7 @@ def save_with_card(result: TrainedModel, path: Path, measured: Evaluation | None
         bits_per_byte=measured.bits_per_byte if measured else None,
         examples=measured.examples if measured else None,
         answers=measured.answers if measured else None,
+        metrics=measured.metrics if measured else {},
         caveats=measured.caveats if measured else (),
         is_personal=result.is_personal,
         data_licence=str(setup.task_config.get("data_licence") or LICENCES.get(setup.task, UNKNOWN_LICENCE)),

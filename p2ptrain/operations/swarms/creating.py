@@ -1,10 +1,12 @@
 """Creates a swarm, or recognises the one that the same wishes have created before."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import count
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.home import damage
@@ -23,7 +25,9 @@ from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.system import durable, full_disk
 from p2ptrain.trainer import image_recipe, swarm_files
 from p2ptrain.trainer.data import folders, mix
-from p2ptrain.trainer.task import find, is_file_task
+from p2ptrain.trainer.task import find, is_built_in, is_file_task
+
+VERSION_CHARS_MAX = 100
 
 
 def is_meant(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
@@ -92,6 +96,7 @@ def draft_swarm(
             replacing.begin(home, manifest, files)
             derive = _with_pipeline_settings if manifest.strategy == "pipeline" else _with_derived_settings
             manifest = with_safe_momentum(with_steps(derive(manifest, own, plan), epochs))
+            manifest = _pinned(manifest)
         finally:
             swarm_files.use("")
         replacing.end_if_shared(manifest, files)
@@ -108,6 +113,29 @@ def draft_swarm(
         folder.save_own_data(own)
         data_stamp.save(folder)
     return folder
+
+
+def _pinned(manifest: Manifest) -> Manifest:
+    """Sign the version and every setting of a researcher's task, whose file is soon edited again."""
+    if manifest.is_attached or is_built_in(manifest.task):
+        return manifest
+    task = find(manifest.task, manifest.format)
+    if not (isinstance(task.version, str) and 0 < len(task.version) <= VERSION_CHARS_MAX):
+        raise ConfigError("the task's version is no short text", 'use one such as "2"')
+    cfg, fields = (
+        task.configure(manifest.task_config),
+        getattr(msgspec.inspect.type_info(task.config), "fields", ()),
+    )
+    resolved = {one.name: getattr(cfg, one.name) for one in fields}
+    # JSON has no infinity, so each member's code keeps such a default.
+    plain = {
+        name: one
+        for name, one in resolved.items()
+        if isinstance(one, bool | int | str) or (isinstance(one, float) and math.isfinite(one))
+    }
+    return replace(
+        manifest, task_version=task.version, task_config=manifest.task_config | plain, pins_version=True
+    )
 
 
 def _refuse_if_it_cannot_pool(manifest: Manifest) -> None:

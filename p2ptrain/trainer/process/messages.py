@@ -7,6 +7,7 @@ trainer sends replies.
 import os
 import signal
 import struct
+import sys
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Annotated, Any, BinaryIO, Literal
@@ -101,7 +102,7 @@ class PartitionPlan(Struct, frozen=True, kw_only=True):
 class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The trainer's startup parameters.
 
-    task, task_config, codec, format: as in the manifest.
+    task, task_version, pins_version, task_config, codec, format: as in the manifest.
     steps: the length of the learning rate's schedule.
     columns: partition the data by columns instead of rows.
     answers: with `columns`, whether `all` peers have the labels or only the first `one`.
@@ -149,6 +150,8 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     data_cap: Natural = 0
     is_watched: bool = False
     divides_data: bool = False
+    task_version: str = "1"
+    pins_version: bool = False
 
     @property
     def holds_frozen(self) -> bool:
@@ -477,3 +480,7 @@ def ignore_signals() -> None:
     for name in ("SIGINT", "SIGTERM", "SIGHUP"):
         if number := getattr(signal, name, None):  # Windows lacks some
             signal.signal(number, signal.SIG_IGN)
+    # A task's process pool ends its workers with SIGTERM. An ignored signal would outlast their exec.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))

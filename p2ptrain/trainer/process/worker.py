@@ -2,6 +2,8 @@
 
 import gc
 
+from p2ptrain.trainer.task import MissingTaskError, OtherVersionError
+
 if __name__ == "__main__":  # garbage collection during torch's import takes a third of the startup time
     gc.set_threshold(100_000)
 
@@ -422,9 +424,8 @@ def _refused(error: P2PTrainError) -> messages.Crashed:
         return messages.Crashed(error.message, error.hint, is_final=True, code="gpu_fault")
     if isinstance(error, MemoryLimitError) or (isinstance(cause, Exception) and is_out_of_memory(cause)):
         return messages.Crashed(error.message, error.hint, lacks_memory=True, code="no_memory")
-    if isinstance(error, MissingDeviceError):
-        return messages.Crashed(error.message, error.hint, code="no_device")
-    return messages.Crashed(error.message, error.hint)
+    codes = {MissingDeviceError: "no_device", MissingTaskError: "no_task", OtherVersionError: "other_task"}
+    return messages.Crashed(error.message, error.hint, code=codes.get(type(error), "crashed"))
 
 
 def _crashed(error: Exception) -> messages.Crashed:

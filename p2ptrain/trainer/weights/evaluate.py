@@ -1,8 +1,9 @@
 """Evaluates a model's current weights: loss and accuracy with their standard errors."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from math import inf, nan, sqrt
+from math import inf, isfinite, nan, sqrt
 from typing import Any, NamedTuple
 
 import torch
@@ -30,6 +31,11 @@ _Weighted = tuple[Tensor, Tensor]
 """Values and the number of examples behind each: float64, both of shape (n,)."""
 
 
+METRICS_MAX = 16
+_METRIC = re.compile(r"\w[\w .@/+-]{0,39}")
+"""A name that is safe in a terminal and in a spreadsheet's heading."""
+
+
 class Score(NamedTuple):
     """The result of an evaluation.
 
@@ -37,6 +43,7 @@ class Score(NamedTuple):
     accuracy, accuracy_error: the same for accuracy; NaN if the task has none.
     losses, weights: the terms of the mean, shape (n,): one per example, group or batch.
     answers: the mean of the metric `ANSWERS`; NaN if the task has none.
+    metrics: the means of the task's own metrics.
     """
 
     loss: float
@@ -46,6 +53,7 @@ class Score(NamedTuple):
     weights: Tensor
     accuracy_error: float = nan
     answers: float = nan
+    metrics: Mapping[str, float] = {}
 
     @property
     def noise(self) -> float:
@@ -95,6 +103,7 @@ class Evaluator:
     def _score(self, examples: Selection) -> Score:
         losses, accuracies = list[_Weighted](), list[_Weighted]()
         right_answers = 0.0
+        own = dict[str, list[_Weighted]]()
         with evaluating(self._net), doing("evaluating", len(examples)) as activity:
             for begin in range(0, len(examples), self._batch_size):
                 activity.done = begin
@@ -104,12 +113,18 @@ class Evaluator:
                 losses.append(_weighted(loss, count, weights))
                 accuracies.append(_weighted(torch.as_tensor(metrics.get("accuracy", nan)), count, weights))
                 right_answers += count * float(torch.as_tensor(metrics.get(ANSWERS, nan)).float().mean())
+                for name, values in _own_metrics(metrics, count):
+                    own.setdefault(name, []).append(_weighted(values, count, weights))
         groups = examples.groups
         loss, weights = _concatenate(losses, groups)
         are_groups = len(loss) < sum(len(one) for one, _ in losses)
         accuracy, accuracy_error = mean_and_error(*_concatenate(accuracies, groups), are_groups=are_groups)
         mean, error = mean_and_error(loss, weights, are_groups=are_groups)
-        return Score(mean, error, accuracy, loss, weights, accuracy_error, right_answers / len(examples))
+        means = {name: mean_and_error(*_concatenate(found, None))[0] for name, found in own.items()}
+        finite = {name: one for name, one in means.items() if isfinite(one)}
+        return Score(
+            mean, error, accuracy, loss, weights, accuracy_error, right_answers / len(examples), finite
+        )
 
     def token_bytes(self, examples: Selection) -> float:
         """See `Task.token_bytes`; 0 for a task without."""
@@ -120,6 +135,19 @@ class Evaluator:
         batch = self._task.prepared(self._cfg, batch, False)
         result = self._mode.apply(self._loss_fn, self._net, batch)
         return result if isinstance(result, tuple) else (result, {})
+
+
+def _own_metrics(metrics: Mapping[str, Any], count: int) -> list[tuple[str, Tensor]]:
+    """Return those that are numbers: one for the batch, or some for each of its `count` examples."""
+    named = (
+        name for name in metrics if name not in ("accuracy", ANSWERS, WEIGHT) and _METRIC.fullmatch(str(name))
+    )
+    found = (
+        (name, torch.as_tensor(metrics[name]))
+        for name in named
+        if isinstance(metrics[name], Tensor | int | float)
+    )
+    return [(str(name), one) for name, one in found if not one.ndim or len(one) == count][:METRICS_MAX]
 
 
 def _weighted(result: Tensor, count: int, weights: Tensor | None = None) -> _Weighted:

@@ -226,7 +226,9 @@ def decode(
         put_ranges(vector, fixed_ranges, fixed)
     else:
         vector = torch.cat([trained, fixed]) if len(fixed) else trained
-    check_norm(norm(vector), norm_max)
+    # A batch norm's variances are as large as the data's, and say nothing about the weights.
+    check_norm(norm(vector[: spec.trainable]), norm_max)
+    check_norm(norm(vector[spec.trainable :]), math.inf)
     return vector
 
 

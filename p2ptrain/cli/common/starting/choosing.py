@@ -24,6 +24,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import mix
+from p2ptrain.trainer.task import is_built_in
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,8 @@ def choose(
         same_task = [other for other in swarms.all() if other.manifest().task == task]
         matches = [other for other in same_task if is_meant(other, path, settings)]
         matches = [other for other in matches if strategy in (None, other.manifest().strategy)]
+        if name and not is_built_in(task):  # the same options may mean other code by now
+            matches = [other for other in matches if other.is_called(name) or other.manifest().name == name]
         if "--people" in creating:  # a first try alone is not the group's run
             matches = [other for other in matches if (plan := other.manifest().plan) and plan.people]
         latest = max(matches, key=lambda other: other.record().joined_at, default=None)
