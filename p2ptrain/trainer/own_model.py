@@ -9,6 +9,7 @@ import copy
 import math
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from p2ptrain.trainer import at_home, scoring
@@ -43,7 +44,8 @@ def instead_of_common(model: TrainedModel, splits: Splits) -> at_home.Outcome | 
     alone.task, alone.cfg, predicted = task.alone(task, cfg)
     with Randomness(model.device).borrowed():
         own = loader.split(alone.task, alone.cfg, model.device, model.setup)
-    net = at_home.alone(alone.task, alone.cfg, model.setup, own, model.device).trainer.net
+    as_long = replace(model.setup, steps=model.setup.steps or model.step or 0)  # a run may stop at a plateau
+    net = at_home.alone(alone.task, alone.cfg, as_long, own, model.device).trainer.net
     return outcome if _is_lower(_costs(alone, net, own, predicted), common, errors=CLEAR_ERRORS) else None
 
 

@@ -38,7 +38,7 @@ def test_whoever_has_updated_reads_who_must(homes, released):
         (founder, ["start", "--paused", "-d"]),
     ]:
         assert (done := released(home, *words)).returncode == 0, done.stderr
-    first, second = founder.invite(), founder.invite()
+    first, second = released(founder, "invite").stdout.strip(), founder.invite()
     assert released(friend, "join", first, "--yes", "--no-start").returncode == 0
     assert released(friend, "start", "--paused", "-d").returncode == 0
 

@@ -40,7 +40,9 @@ JOIN_DOMAIN = b"p2ptrain-join-v1\0"
 TERMS = struct.Struct(">BBIH32s")
 """Version, flags, expiry, uses and root key. The root signs these, followed by the invite's key."""
 
-VERSION = 1
+VERSION, FIRST_VERSION = 2, 1
+"""They are laid out alike. The second tells a program that cannot knock to update; see `net/trust/tls.py`."""
+
 OWNERS_VERSION = 129
 NO_END, NO_COUNT = (1 << 32) - 1, (1 << 16) - 1
 """The largest expiry and uses. A public invite with these uses is limited only by rate."""
@@ -166,7 +168,7 @@ def decode_invite(text: str) -> Invite:
         InviteError: it is missing, damaged, forged or from a newer version.
     """
     data = _unpack_text(text)
-    if data[0] not in (VERSION, OWNERS_VERSION):
+    if data[0] not in (VERSION, FIRST_VERSION, OWNERS_VERSION):
         raise _newer()
     try:
         invite = _decode(data)
