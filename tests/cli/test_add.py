@@ -72,7 +72,8 @@ def test_a_founder_that_has_stopped_trains_on_when_a_friend_comes(homes, tmp_pat
         home.until(has_common_result, "there is no overall score", 240)
     assert founder.now().node.step > alone.node.step
     losses = [
-        succeeds(home, "evaluate", "--data", theirs, "--json").json["loss"] for home in (founder, friend)
+        succeeds(home, "evaluate", "--common", "--data", theirs, "--json").json["loss"]
+        for home in (founder, friend)
     ]
     assert losses[0] == losses[1]
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec.structs import replace
 
 from p2ptrain.net.admission.invite import (
     PREFIX,
@@ -66,7 +67,7 @@ def test_the_format_is_fixed():
     made = create_invite(root, b"s" * 16, expires, 3, Role.OBSERVER, (IPV4, IPV6, NAMED), public=True)
     letters = made.encode().removeprefix("p2pt1").upper()
     data = base64.b32decode(letters + "=" * (-len(letters) % 8))
-    assert data[:8] == bytes([1, 0x11]) + struct.pack(">IH", int(expires.timestamp()), 3)
+    assert data[:8] == bytes([2, 0x11]) + struct.pack(">IH", int(expires.timestamp()), 3)
     assert (data[8:40], data[40:56]) == (root.public_key, b"s" * 16)
     assert data[56:120] == root.sign(b"p2ptrain-invite-v1\0" + data[:40] + made.key)
     four = bytes([4, 203, 0, 113, 9]) + struct.pack(">H", 47777) + PEER
@@ -76,7 +77,7 @@ def test_the_format_is_fixed():
     assert made.key.hex() == "ab9462072d74d0ff85ca291488f9a97bece6847530ec44ec0b7af639ce883de2"
     assert (
         hashlib.sha256(made.encode().encode()).hexdigest()
-        == "eaa8236f7231cd9fdc375c69b695cf493ff08d7686390923143db16cc3b4865f"
+        == "afd6c1e12ed5e53413c06b78e825f937b06a317d888e64e26eb4547e4ce00ffd"
     )
 
 
@@ -114,9 +115,15 @@ def test_error_messages(text, sentence):
 
 
 def test_a_newer_version_with_a_right_checksum():
-    data = b"\2" + _unpack_text(invite().encode())[1:]
+    data = b"\3" + _unpack_text(invite().encode())[1:]
     with pytest.raises(InviteError, match="needs a newer"):
         decode_invite(repack(data))
+
+
+def test_an_invite_of_the_first_version_opens():
+    first = replace(invite(), version=1)
+    first = replace(first, signature=ROOT.sign(b"p2ptrain-invite-v1\0" + first.terms + first.key))
+    assert decode_invite(first.encode()) == first
 
 
 def test_a_part_is_missing():
