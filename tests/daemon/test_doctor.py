@@ -112,7 +112,7 @@ def probe(task: str = "", **environment: str) -> ProbeResult:
 def test_another_version_of_the_task_is_a_failure() -> None:
     found = msgspec.structs.replace(WITHOUT, task_version="1")
     assert computer.task(Manifest(name="x", task="digits"), found).state == "ok"
-    newer = computer.task(Manifest(name="x", task="digits", task_version="2"), found)
+    newer = computer.task(Manifest(name="x", task="digits", task_version="2", pins_version=True), found)
     assert_problem(newer, "failure", "version 2", "install")
 
 

@@ -230,7 +230,8 @@ def test_mutants_are_weights_or_refused(vector, codec):
         except WeightsError:
             refused += 1
         else:
-            assert packing.norm(back) <= limit
+            assert packing.norm(back[: vector.spec.trainable]) <= limit
+            assert packing.norm(back[vector.spec.trainable :]) <= packing.BUFFER_NORM_MAX
     assert 250 < refused < 500
     for size in (0, 1, 7, 8, 9, 100, len(good)):
         with pytest.raises(WeightsError):

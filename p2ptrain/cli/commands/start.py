@@ -39,7 +39,6 @@ from p2ptrain.operations.stopping import (
     wait_for_exit,
     wait_for_hand_over,
 )
-from p2ptrain.operations.swarms.joining import may_stop
 from p2ptrain.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -133,6 +132,8 @@ def start(
     elif running is not None and swarm is not None:
         refuse_to_switch(running, find_swarm(home, swarm))
     elif running is not None and _has_joined_since(running, wanted := find_swarm(home, None)):
+        from p2ptrain.operations.swarms.joining import may_stop
+
         if not may_stop(running):
             refuse_to_switch(running, wanted)
         say(f"saving and stopping the run in `{running.swarm.name}`, since you have joined `{wanted.title}`")

@@ -51,6 +51,9 @@ NORM_FACTOR = 100.0
 """Weights whose norm exceeds this times (1 + the local norm) are refused. Training never moves that far, and
 a huge vector would dominate any average (guess)."""
 
+BUFFER_NORM_MAX = 1e18
+"""A batch norm's variances are the data's, whatever the weights are. This allows values up to a billion."""
+
 AT_ONCE = 31 << 10
 """Values squared at a time, which is 10 times faster than all at once (measured)."""
 
@@ -226,9 +229,8 @@ def decode(
         put_ranges(vector, fixed_ranges, fixed)
     else:
         vector = torch.cat([trained, fixed]) if len(fixed) else trained
-    # A batch norm's variances are as large as the data's, and say nothing about the weights.
     check_norm(norm(vector[: spec.trainable]), norm_max)
-    check_norm(norm(vector[spec.trainable :]), math.inf)
+    check_norm(norm(vector[spec.trainable :]), max(norm_max, BUFFER_NORM_MAX))
     return vector
 
 

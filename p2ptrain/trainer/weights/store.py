@@ -151,9 +151,8 @@ class WeightStore:
         if len(values) != vector_ops.count_values(ranges):
             raise WeightsError(f"{len(values)} values instead of {vector_ops.count_values(ranges)}")
         trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, self._vector.spec.trainable))
-        length = packing.norm(values[:trained]) + 0 * packing.norm(values[trained:])  # buffers must be finite
-        if not length <= self._norm_limit():
-            raise WeightsError(f"weights with norm {length:.3g}")
+        packing.check_norm(packing.norm(values[:trained]), self._norm_limit())
+        packing.check_norm(packing.norm(values[trained:]), packing.BUFFER_NORM_MAX)
         self.refs.change(out, ranges, values.to(self.home), count)
 
     def combine(self, effect: Combine) -> None:
