@@ -151,8 +151,12 @@ class WeightStore:
         if len(values) != vector_ops.count_values(ranges):
             raise WeightsError(f"{len(values)} values instead of {vector_ops.count_values(ranges)}")
         trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, self._vector.spec.trainable))
-        packing.check_norm(packing.norm(values[:trained]), self._norm_limit())
-        packing.check_norm(packing.norm(values[trained:]), packing.BUFFER_NORM_MAX)
+        for part, limit in (
+            (values[:trained], self._norm_limit()),
+            (values[trained:], packing.BUFFER_NORM_MAX),
+        ):
+            if not (length := packing.norm(part)) <= limit:
+                raise WeightsError(f"weights with norm {length:.3g}")
         self.refs.change(out, ranges, values.to(self.home), count)
 
     def combine(self, effect: Combine) -> None:
