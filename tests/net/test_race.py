@@ -117,3 +117,22 @@ def test_a_loser_that_succeeds_while_it_is_cancelled_is_discarded():
 
     assert run(both()) == "quick"
     assert discarded == ["late"]
+
+
+async def test_a_winner_is_discarded_if_the_race_is_cancelled_while_the_losers_end():
+    discarded = []
+
+    async def wins():
+        await asyncio.sleep(0)
+        return "socket"
+
+    async def loses():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            racing.cancel()
+
+    racing = asyncio.create_task(race([loses, wins], 0.0, discard=discarded.append))
+    with pytest.raises(asyncio.CancelledError):
+        await racing
+    assert discarded == ["socket"]

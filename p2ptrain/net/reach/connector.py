@@ -64,6 +64,7 @@ async def race[T](
     """
     waiting = list(attempts)
     running: list[asyncio.Task[T]] = []
+    last: asyncio.Task[T] | None = None
     try:
         while waiting or running:
             if waiting:
@@ -71,7 +72,7 @@ async def race[T](
             timeout_s = stagger_s if waiting else None
             done, _ = await asyncio.wait(running, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             for task in [task for task in running if task in done]:
-                running.remove(task)
+                running.remove(last := task)
                 try:
                     return task.result()
                 except OSError as error:
@@ -81,8 +82,13 @@ async def race[T](
         for task in running:
             task.add_done_callback(partial(_discard, discard))
             task.cancel()
-        if running:
-            await asyncio.wait(running)
+        try:
+            if running:
+                await asyncio.wait(running)
+        except asyncio.CancelledError:  # the caller will never get the winner
+            if last is not None:
+                _discard(discard, last)
+            raise
 
 
 def _discard[T](discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
