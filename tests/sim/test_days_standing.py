@@ -146,6 +146,16 @@ def test_a_blind_judge_shuts_nobody_out():
     assert not any(host.node.warnings() for host in run.members)
 
 
+def test_a_judge_whose_checks_give_no_score_shuts_nobody_out():
+    """That happens if the loss reaches only a few of the weights."""
+    run = days([online(members(0, to=3), hours=(0, 1))], **FAST)
+    for host in run.members:
+        host.learner._score = lambda claim, effect: None
+    run.until(0.3)
+    assert record(run).weighed == record(run).members
+    assert min(kept(run, host) for host in run.members) > 0.95
+
+
 @pytest.mark.byzantine
 def test_beside_a_blind_judge_a_majority_must_agree_with_it():
     run = days([online(members(0, to=1), hours=(0, 1)), online(members(2, to=5), hours=(0.1, 1))], **FAST)

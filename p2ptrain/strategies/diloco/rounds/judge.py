@@ -327,6 +327,9 @@ class Judge:
         if (own := scores.pop(self._ctx.me, None)) is not None:
             self._own_size = check.seen.sightings[self._ctx.me].delivery.examples
             self._see(own if scores else 0.0)  # without the others' shards it sees nothing either
+        elif claims[-1].peer == self._ctx.me:  # the loss reaches none of the values that were compared
+            for _ in range(1 if self._sight else SIGHT):  # nobody waits while it finds that out again
+                self._see(0.0)
         judged = [
             one.peer for one in claims if one.peer in scores and self._judge(check, one, scores[one.peer])
         ]
