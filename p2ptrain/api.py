@@ -15,6 +15,7 @@ from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import OWN, Slot
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.weights.importing import load_weights
 
 __all__ = [
     "OWN",
@@ -36,4 +37,5 @@ __all__ = [
     "attach",
     "effects",
     "inputs",
+    "load_weights",
 ]

@@ -14,6 +14,7 @@ from typing import Protocol
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
+from safetensors.torch import save
 from torch import Tensor
 
 from p2ptrain.coordination.claims import claim_limit
@@ -23,7 +24,8 @@ from p2ptrain.trainer.loop.first_weights import stall_detector
 from p2ptrain.trainer.process.messages import FileRequest, Setup
 from p2ptrain.trainer.process.statements import REFUSED_MAX, Partner, Statement
 from p2ptrain.trainer.swarm_files import SwarmFileStore, parse
-from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights import extras, packing, plain
+from p2ptrain.trainer.weights.plain import Plain
 from p2ptrain.trainer.weights.vector import raw_bytes
 
 TOLERANCE = 0.05
@@ -36,14 +38,36 @@ COLLECT = "`p2ptrain collect` fetches the final model later"
 
 
 class FinalModel(Protocol):
-    def tensors(self) -> list[Tensor]:
-        """Return all that training changes, in the same order on every member."""
+    @property
+    def growth_bytes(self) -> int:
+        """How many more bytes another member's tensors may have."""
 
-    def load(self, file: Path) -> None:
-        """Fill those tensors from their raw bytes."""
+    def tensors(self) -> list[Tensor]:
+        """Return all that training changes; see `final_tensors`."""
+
+    def load(self, file: Path, *, is_own: bool = False) -> None:
+        """Load their raw bytes. Raises WeightsError if another member's do not fit."""
 
     def evaluate(self) -> tuple[float, float]:
         """Return the loss and its standard error."""
+
+
+def final_tensors(flat: Tensor, changed: Plain) -> list[Tensor]:
+    """Return the vector, and the bytes of the extras that have changed, if any have."""
+    return (
+        [flat, torch.frombuffer(bytearray(save(plain.copied(changed))), dtype=torch.uint8)]
+        if changed
+        else [flat]
+    )
+
+
+def read_final(file: Path, count: int) -> tuple[Tensor, Plain]:
+    """Read what `final_tensors` gave for a vector of `count` values. Raises WeightsError."""
+    values = torch.empty(count)
+    with file.open("rb") as stream:
+        stream.readinto(raw_bytes(values))
+        rest = stream.read()
+    return values, extras.read(rest) if rest else {}
 
 
 class Agreement:
@@ -113,7 +137,7 @@ class Agreement:
     def _consider(self, offer: Statement) -> None:
         reference, (blob, size) = offer.result, parse(offer.result)
         if reference not in self._downloads:
-            if size != sum(one.nbytes for one in self._model.tensors()):
+            if not 0 <= size - self._model.tensors()[0].nbytes <= self._model.growth_bytes:
                 return self._refuse(reference, "has trained other layers")
             self._downloads[reference] = stall_detector(self._store)
             self._files.add(reference)
@@ -126,16 +150,19 @@ class Agreement:
             self._load_checked(reference)
         except WeightsError as error:
             if self.own.result:
-                self._model.load(self._store.path(self.own.result))
+                self._model.load(self._store.path(self.own.result), is_own=True)
             return self._refuse(reference, error.message)
         return self.state(result=reference, loss=offer.loss, was_agreed=offer.was_agreed)
 
     def _load_checked(self, reference: str) -> None:
-        self._model.load(self._store.path(reference))
+        try:
+            self._model.load(self._store.path(reference))
+        except WeightsError as error:
+            raise WeightsError(f"has a result that cannot be used: {error.message}") from None
         if not torch.isfinite((tensors := self._model.tensors())[0]).all():
             raise WeightsError("has weights that are not finite")
         if packing.reference(tensors) != reference:
-            raise WeightsError("has weights of a higher precision")
+            raise WeightsError("has weights of a higher precision, or other frozen ones")
         if not (loss := self._model.evaluate()[0]) <= self._limit:
             raise WeightsError(
                 f"has a result with a loss of {loss:.4g} here, above the limit of {self._limit:.4g}"

@@ -10,18 +10,21 @@ from typing import Any
 from msgspec.structs import replace
 from torch import Tensor
 
-from p2ptrain.attached.agreement import Agreement
+from p2ptrain.attached.agreement import Agreement, final_tensors, read_final
 from p2ptrain.attached.link import EXITED, SHUTDOWN_TIMEOUT_S
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.loop.result import SCORE, LoopResult, read_layout
+from p2ptrain.trainer.loop.layout import read_layout
+from p2ptrain.trainer.loop.result import SCORE, LoopResult
 from p2ptrain.trainer.loop.user_loop import fingerprint_of
 from p2ptrain.trainer.process.attach import AttachRequest, DaemonExited, DaemonProcess
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.process.statements import SwarmNews
 from p2ptrain.trainer.swarm_files import parse
-from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights import plain
 from p2ptrain.trainer.weights.checkpoint import CheckpointState, FolderCheckpoints, peek
+from p2ptrain.trainer.weights.extras import GROWTH_BYTES
+from p2ptrain.trainer.weights.vector import EXTRA, extras_in
 
 
 class _SavedModel:
@@ -30,15 +33,21 @@ class _SavedModel:
     def __init__(self, setup: Setup) -> None:
         self._setup, self._folder = setup, Path(setup.checkpoint_folder)
         self._state = peek(self._folder, fingerprint_of(setup, read_layout(setup).spec))
+        first = (parse(one)[1] for name in ("extras", "frozen") if (one := setup.task_config.get(name)))
+        own = (one.nbytes for one in self.tensors())
+        self.growth_bytes = GROWTH_BYTES + sum(first) + sum(own)
         self.is_final, self._is_replaced = self._state.facts.step >= setup.steps, False
 
     def tensors(self) -> list[Tensor]:
-        saved = self._state.tensors
-        return [saved["weights"], *(saved[name] for name in sorted(saved) if name.startswith("counter/"))]
+        return final_tensors(self._state.tensors["weights"], extras_in(self._state.tensors))
 
-    def load(self, file: Path) -> None:
-        self._is_replaced = True
-        packing.load_raw(file, self.tensors())
+    def load(self, file: Path, *, is_own: bool = False) -> None:
+        saved = self._state.tensors
+        values, extras = read_final(file, len(saved["weights"]))
+        plain.unpacked(extras)  # only the script could check more
+        tensors = {name: one for name, one in saved.items() if not name.startswith(EXTRA)}
+        tensors |= {"weights": values} | {EXTRA + key: one for key, one in extras.items()}
+        self._state, self._is_replaced = CheckpointState(self._state.facts, tensors), True
 
     def evaluate(self) -> tuple[float, float]:
         """Only the script could, so this is always its last score."""

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
+from p2ptrain.attached.agreement import final_tensors, read_final
 from p2ptrain.control.client import Client
 from p2ptrain.coordination.averaging_rule import RATE_POWER
 from p2ptrain.coordination.progress import SNAPSHOT
@@ -31,7 +32,6 @@ from p2ptrain.trainer.process.attach import START_FOUNDER, AttachRequest, Daemon
 from p2ptrain.trainer.process.statements import Statement, SwarmNews
 from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.training.learning_rate import LoopGain
-from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import CheckpointState, FolderCheckpoints, newest_first, peek
 from p2ptrain.trainer.weights.store import transfer_file
@@ -105,7 +105,7 @@ class Link:
         for notice in self._engine.notices:
             logger.warning("%s", notice)
         tunes = self.loop.start == START_FOUNDER and self.loop.vector.is_mostly_frozen
-        self.gain = LoopGain(loop.optimizer)
+        self.gain = LoopGain(loop.optimizer, self.trainer.resume_schedules)
         self.gain.power = 1.0 if tunes else RATE_POWER
         self._serve(daemon)
 
@@ -132,6 +132,7 @@ class Link:
         self.trainer.step += 1
         self.trainer.samples += samples
         self.trainer.check_frozen()
+        self.trainer.resume_schedules()  # a gradient scaler may have skipped the optimiser's step
         if self._steps_left:
             self.trainer.shift()
             self._steps_left -= 1
@@ -165,12 +166,18 @@ class Link:
 
     def tensors(self) -> list[Tensor]:
         (vector := self.loop.vector).settle()
-        others = vector.counters | self.trainer.thawed
-        return [vector.flat, *(others[name] for name in sorted(others))]
+        return final_tensors(vector.flat, vector.extras.changed())
 
-    def load(self, file: Path) -> None:
-        packing.load_raw(file, self.tensors())
-        self.loop.vector.load(self.loop.vector.flat)
+    @property
+    def growth_bytes(self) -> int:
+        return self.loop.vector.extras.bytes_max
+
+    def load(self, file: Path, *, is_own: bool = False) -> None:
+        vector = self.loop.vector
+        values, extras = read_final(file, vector.spec.count)
+        if not is_own:
+            vector.extras.check(extras)
+        vector.load(values, extras)
 
     def evaluate(self) -> tuple[float, float]:
         outcome = self._engine.perform(effect := effects.Evaluate("final", (OWN,)))

@@ -57,6 +57,8 @@ class Attached:
 
     def _open(self, loop: UserLoop, request: AttachRequest) -> None:
         link = self._link = Link(loop, request)
+        if self._ranks is not None:
+            self._ranks.changed = link.loop.vector.extras.changed
         self._info, self._trainer, self.disagreement = link.info, link.trainer, ""
         self.slot, self._reseeds = (
             link.info.setup.slot,
@@ -71,6 +73,8 @@ class Attached:
             hint = ""
             if request.step is None and not self.done:
                 hint = "; if the script loads its own checkpoint, pass `step=`"
+                if loop.optimizer is None:
+                    hint += "; its optimiser and schedule start over, unless you pass `optimizer=`"
             link.warn(f"this member {how} at step {self.steps}, with the weights it saved{hint}")
         elif not link.loop.keeps_start:
             link.warn("this model's weights were reinitialised from the swarm's seed")
@@ -222,7 +226,10 @@ class Attached:
         self._moved_at = self._moved_at or time.monotonic()
         patience_s = ENDING_S + link.loop.vector.flat.nbytes / SLOW_BYTES_PER_S
         while not self._asks(lambda status: status.node.state == "finished"):
-            if obstacle := self._wait(deadline):
+            obstacle = self._wait(deadline)
+            if obstacle == link.failure != "" and link.news.partners:  # it can still take a partner's result
+                break
+            if obstacle:
                 return obstacle
             if time.monotonic() - self._moved_at > patience_s:
                 break

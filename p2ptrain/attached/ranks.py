@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer.weights import extras, plain
 
 MEET_S = 30.0
 PATIENCE = timedelta(days=30)
@@ -24,7 +25,7 @@ def count_ranks() -> int:
 
 
 class Ranks:
-    """Raises ConfigError unless every rank creates one."""
+    """Raises ConfigError unless every rank creates one. `changed` returns the extras to pass on."""
 
     def __init__(self, net: nn.Module) -> None:
         self._net, self.is_first = net, dist.get_rank() == 0
@@ -41,18 +42,22 @@ class Ranks:
         group = dist.new_group(backend="gloo", timeout=PATIENCE)
         assert isinstance(group, dist.ProcessGroup)  # every rank is in it
         self._group = group
+        self.changed: Callable[[], plain.Plain] = dict
         self._trained = {id(one) for one in net.parameters() if one.requires_grad}
 
     def broadcast(self, message: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Return rank 0's message. With `weights`, its trained tensors follow, or with "all" every one."""
+        """Return rank 0's message. With `weights`, what training changes follows; with "all", everything."""
+        if message and message.get("weights"):  # buffers may have other shapes on the other ranks
+            named = self._net.named_buffers(remove_duplicate=False)
+            buffers = {key: one for name, whole in named for key, one in plain.packed(name, whole).items()}
+            message = message | {"extras": plain.copied(buffers | self.changed())}
         box: list[Any] = [message]
         dist.broadcast_object_list(box, 0, self._group)
         if which := box[0].get("weights"):
-            for one in (*self._net.parameters(), *self._net.buffers()):
-                is_frozen = isinstance(one, nn.Parameter) and not (
-                    one.requires_grad or id(one) in self._trained
-                )
-                if which == "all" or not is_frozen:
+            if not self.is_first:
+                extras.put(self._net, plain.unpacked(box[0]["extras"]))
+            for one in self._net.parameters():
+                if which == "all" or one.requires_grad or id(one) in self._trained:
                     dist.broadcast((whole := one.data.contiguous()).view(-1).view(torch.uint8), 0)
                     one.data.copy_(whole) if not one.is_contiguous() else None
         return dict(box[0])

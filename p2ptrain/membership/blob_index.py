@@ -19,6 +19,11 @@ NAME_BYTES = 32
 TOO_LARGE = "it is larger than anything that this swarm needs"
 
 
+def largest_blob(ready: TrainerReady) -> int:
+    """Return the most bytes that a member's weights can have."""
+    return limits.BLOB_HEADER_BYTES_MAX + SIZE_RATIO_MAX * ready.blob_bytes + ready.extras_bytes
+
+
 class BlobIndex:
     """Blob ids only; the bytes are stored elsewhere. `held` is ordered from least to most recently used."""
 
@@ -119,7 +124,7 @@ class BlobIndex:
     def expect(self, ready: TrainerReady, *, has_names: bool) -> None:
         """Limit downloads by the model's size, since a bogus 16 GiB offer could take days to fetch."""
         names_bytes = NAME_BYTES * (ready.numbers or ready.parameters) if has_names else 0
-        self._bytes_max = limits.BLOB_HEADER_BYTES_MAX + SIZE_RATIO_MAX * ready.blob_bytes + names_bytes
+        self._bytes_max = largest_blob(ready) + names_bytes
 
     def refusal(self, fetch: Fetch) -> str:
         """Return why an offer cannot be downloaded, or an empty string."""

@@ -121,6 +121,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     has_kept_weights: the daemon has replaced the trainer's weights with the best that the swarm has kept.
     own_data: changes when the member's own files do; empty if it has none.
     is_memorised, late_examples: whether those are to be learnt whole, and how many wait for round 1.
+    extras_bytes: the most by which the rest of the model's state can lengthen a blob.
     """
 
     step: int
@@ -144,6 +145,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     own_data: str = ""
     is_memorised: bool = False
     late_examples: int = 0
+    extras_bytes: int = 0
 
 
 class TrainerLost(Input, frozen=True):

@@ -61,7 +61,7 @@ class PoisonedBlobs(MemoryBlobs):
         parts = tuple(parts)
         if self.poison is None or are_names(parts[0]):
             return super().put(parts)
-        header, fixed, trained = parts
+        header, fixed, trained, *extras = parts
         kind = kind_of(header)
         assert kind is not None
         count = (
@@ -70,7 +70,7 @@ class PoisonedBlobs(MemoryBlobs):
             else self.trained
         )
         fixed = self._poisoned(fixed, codecs.find(EXACT), len(fixed) // 4)
-        return super().put((header, fixed, self._poisoned(trained, codecs.find(kind.codec), count)))
+        return super().put((header, fixed, self._poisoned(trained, codecs.find(kind.codec), count), *extras))
 
     def _poisoned(self, data: Buffer, codec: codecs.Codec, count: int) -> Buffer:
         if self.poison is None or count == 0:

@@ -5,14 +5,16 @@ An engine has no thread. The worker process drives one in real time, the simulat
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Any, assert_never
 
 import msgspec
 import torch
+from safetensors.torch import load, save
 from torch import Tensor
 
 from p2ptrain.protocol import effects, inputs, limits, shared_effects
@@ -43,7 +45,7 @@ from p2ptrain.trainer.training.trainer import StepAbandonedError, Trainer
 from p2ptrain.trainer.training.tuner import Tuner
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops
-from p2ptrain.trainer.weights.blobs import BlobStorage, MemoryBlobs
+from p2ptrain.trainer.weights.blobs import BlobStorage, Buffer, MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import (
     CheckpointInfo,
     Checkpoints,
@@ -56,6 +58,7 @@ from p2ptrain.trainer.weights.local import ModelWeights
 from p2ptrain.trainer.weights.store import WeightStore, storage_device
 
 _SLOT = "slot/"
+_SLOT_EXTRAS = "slot extras/"
 
 Job = Callable[[], Outcome | None]
 """The slow remainder of an effect. It does not touch the engine, so any thread may run it."""
@@ -170,6 +173,7 @@ class Engine:
         ready = msgspec.structs.replace(ready, is_memorised=is_memorised, late_examples=late)
         if own is not None:
             ready = msgspec.structs.replace(ready, data_examples=own.data_examples, data_start=own.data_start)
+        ready = msgspec.structs.replace(ready, extras_bytes=self._trainer.vector.extras.bytes_max)
         return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_muon=is_muon, batch=batch)
 
     def perform(self, effect: TrainerEffect) -> Outcome | None:
@@ -364,6 +368,7 @@ class Engine:
                     return self._checkpoint(effect)
             case effects.Drop():
                 self.weights.refs.forget(effect.blob)
+                self.weights.extras.forget(effect.blob)
                 self._blobs.drop(effect.blob)
             case _:
                 assert_never(effect)
@@ -373,6 +378,7 @@ class Engine:
         with self._randomness.borrowed():
             if effect.out != OWN:
                 self.weights.refs.put(effect.out, self._trainer.draw(effect.seed).to(self.weights.home))
+                self.weights.extras.put(effect.out, {})
                 return inputs.Combined("fresh")
             self._trainer.restart(effect.seed)
         self._trainer.lr_scale = effect.lr_scale
@@ -460,9 +466,9 @@ class Engine:
     def _adopt(self, effect: effects.Adopt) -> Outcome:
         flat = self._trainer.vector.flat
         vector_ops.check_ranges(effect.ranges, len(flat))
-        self._trainer.vector.load(
-            vector_ops.overlay_ranges(flat, effect.ranges, self.weights.read(effect.ref))
-        )
+        values = vector_ops.overlay_ranges(flat, effect.ranges, self.weights.read(effect.ref))
+        extras = None if effect.ranges or effect.ref == OWN else self.weights.extras.of(effect.ref)
+        self._trainer.vector.load(values, extras)
         if effect.optimizer is OptimizerState.RESET:
             self._trainer.reset_optimizer()
         if effect.lr_scale is not None:
@@ -473,17 +479,20 @@ class Engine:
         vector = self.weights.own() if effect.ref == OWN else self.weights.refs.get(effect.ref)
         spec, codec = self._trainer.vector.spec, effect.codec or self._codec
         base = None if effect.base is None else packing.DeltaBase(effect.base, self.weights.base(effect.base))
+        extras = None if effect.ranges else self.weights.extras.of(effect.ref)
         event = self._side_stream.now()  # last: the base may just have been decoded on the device
 
         def write() -> Outcome:
+            parts: Iterable[Buffer]
             if self.weights.is_streamed(effect):
-                return inputs.Published(
-                    effect.tag, *self._blobs.put(packing.stream(vector, spec, effect.ranges))
-                )
-            with self._side_stream.after(event):
-                parts = packing.encode(vector, spec, codec, base, effect.ranges, sparse=self._codec == AUTO)
-            blob, size_bytes = self._blobs.put(parts)
-            return inputs.Published(effect.tag, blob, size_bytes)
+                parts = packing.stream(vector, spec, effect.ranges)
+            else:
+                with self._side_stream.after(event):
+                    parts = packing.encode(
+                        vector, spec, codec, base, effect.ranges, sparse=self._codec == AUTO
+                    )
+            tail = [] if extras is None else [self._trainer.vector.extras.encode(extras)]
+            return inputs.Published(effect.tag, *self._blobs.put(chain(parts, tail)))
 
         return lambda: _or_failed(effect, write)
 
@@ -498,17 +507,21 @@ class Engine:
             finish = self._checkpoints.begin(CheckpointState(facts, live | fixed), live.keys())
         event = self._side_stream.now()
 
-        def save() -> Outcome:
+        def write() -> Outcome:
             with self._side_stream.after(event):
                 finish()
             return inputs.Saved(facts.step, self._clock() - started)
 
-        return lambda: _or_failed(effect, save)
+        return lambda: _or_failed(effect, write)
 
     def _saved_slots(self) -> dict[str, Tensor]:
         slots = self.weights.refs.slots
         unsaved = SNAPSHOT, ANCHOR, MIXED, SOLVED
-        return {f"{_SLOT}{name}": one for name, one in slots.items() if name not in unsaved}
+        saved = {f"{_SLOT}{name}": one for name, one in slots.items() if name not in unsaved}
+        for name, extras in self.weights.extras.slots.items():
+            if name not in unsaved:
+                saved[f"{_SLOT_EXTRAS}{name}"] = torch.frombuffer(bytearray(save(extras)), dtype=torch.uint8)
+        return saved
 
     def _resume(self, state: CheckpointState) -> None:
         trainer = self._trainer
@@ -520,6 +533,9 @@ class Engine:
             if name.startswith(_SLOT):
                 slot = Slot(Ref(name.removeprefix(_SLOT)))
                 self.weights.refs.put(slot, state.tensors[name].to(self.weights.home))
+            elif name.startswith(_SLOT_EXTRAS):
+                slot = Slot(Ref(name.removeprefix(_SLOT_EXTRAS)))
+                self.weights.extras.put(slot, load(state.tensors[name].numpy().tobytes()))
 
 
 def _or_failed[T](effect: TrainerEffect, act: Callable[[], T]) -> T | inputs.LearnFailed:

@@ -9,8 +9,11 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer.weights import plain
 
 STATE_DICT = "state_dict"
+
+WITHOUT_FROZEN = "The frozen weights are not in the file: load it into the base model with `strict=False`."
 
 
 def check_form(form: str, *possible: str) -> None:
@@ -21,9 +24,12 @@ def check_form(form: str, *possible: str) -> None:
 
 
 def storable(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Return the tensors as `cpu_copies` does, but copy only those that safetensors would refuse."""
+    """Return a `state_dict` as plain tensors on the CPU. Copies only those that safetensors would refuse."""
     tensors = {
-        name: one.detach().cpu().contiguous() for name, one in state.items() if isinstance(one, Tensor)
+        key: part.cpu().contiguous()
+        for name, one in state.items()
+        if (isinstance(one, Tensor) and not one.is_quantized) or name.endswith(plain.EXTRA_STATE)
+        for key, part in plain.packed(name, one).items()
     }
     end = 0
     for name, one in sorted(tensors.items(), key=lambda pair: pair[1].data_ptr()):

@@ -38,10 +38,11 @@ from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task, find, user_code
 from p2ptrain.trainer.training.memory import is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.precision import compute_mode
+from p2ptrain.trainer.training.trainer import vector_of
 from p2ptrain.trainer.weights import importing
 from p2ptrain.trainer.weights.checkpoint import fingerprint, peek
 from p2ptrain.trainer.weights.evaluate import Evaluator, Score, evaluating
-from p2ptrain.trainer.weights.vector import Vector
+from p2ptrain.trainer.weights.vector import EXTRA, Vector
 
 CARD_VERSION = 1
 
@@ -143,7 +144,7 @@ class TrainedModel:
     def load_checkpoint(self, folder: Path) -> None:
         """Load the latest checkpoint, even during training. Raises WeightsError if there is no usable one."""
         digest = fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
-        state = peek(folder, digest, ("weights", "counter/"))
+        state = peek(folder, digest, ("weights", EXTRA))
         self.vector.restore(state.tensors)
         self.step = state.facts.step
         self.memory = state.facts.memory
@@ -282,6 +283,4 @@ def _build_on(device: torch.device, task: Task, cfg: Any, setup: Setup) -> Train
         randomness.reseed(derive_seed("start", setup.seed))
         with doing("building the model"), room_for(device, replace(setup, precision="auto")):
             net = task.model(cfg).to(device)
-    return TrainedModel(
-        task, cfg, setup, device, net, Vector(net, gradients=False, with_frozen=setup.holds_frozen)
-    )
+    return TrainedModel(task, cfg, setup, device, net, vector_of(net, setup))

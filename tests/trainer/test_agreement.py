@@ -14,13 +14,15 @@ from p2ptrain.trainer.weights import packing
 class Model:
     """Its loss is its first weight, unless it lies."""
 
+    growth_bytes = 0
+
     def __init__(self, *values, claim=None):
         self.flat, self._claim = torch.tensor(values), claim
 
     def tensors(self):
         return [self.flat]
 
-    def load(self, file):
+    def load(self, file, *, is_own=False):
         packing.load_raw(file, [self.flat])
 
     def evaluate(self):

@@ -41,7 +41,9 @@ def test_two_peers_agree_and_lose_nothing(engine, task, codec):
             moves.append(weights(peer) - before)
             assert peer.perform(Combine("c", SUM, ((1.0, OWN), *feedback))) == Combined("c")
             published = peer.perform(Publish("p", SUM, base[0], codec))
-            assert published.size_bytes == packing.blob_bytes(peer.trainer.vector.spec, codec, base[0])
+            vector = peer.trainer.vector
+            extras = vector.extras.encode(vector.carried()) if task == "toys:normed" else b""
+            assert published.size_bytes == packing.blob_bytes(vector.spec, codec, base[0]) + len(extras)
             assert peer.perform(Combine("c", RESIDUAL, ((1.0, SUM), (-1.0, published.blob)))) == Combined("c")
             deltas.append(published.blob)
         feedback = ((DECAY, RESIDUAL),)

@@ -38,7 +38,8 @@ def test_ready_describes_the_model(engine):
     assert (ready.step, ready.samples, ready.memory) == (0, 0, b"")
     assert ready.parameters == 4 * 8 + 8 + 16 + 8 * 3 + 3
     assert ready.epoch_steps == len(one.splits.training) // one.trainer.batch_size
-    assert ready.blob_bytes == one.perform(Publish("p")).size_bytes
+    no_extras = one.trainer.vector.extras.encode({})
+    assert ready.blob_bytes + len(no_extras) == one.perform(Publish("p")).size_bytes
 
 
 def test_evaluate_equals_a_plain_computation(engine):
@@ -188,14 +189,14 @@ def test_bf16_is_smaller_and_close(engine):
     assert 0 < float(half.weights.refs.get(A).norm()) < 2**-8 * float(weights(half).norm())
 
 
-def test_buffers_are_sent_and_counters_are_not(engine):
+def test_buffers_and_counters_are_sent(engine):
     one, other = engine("toys:normed"), engine("toys:normed")
     one.perform(Train(20))
     blob = one.perform(Publish("p")).blob
     other.blobs.share_from(blob, one.blobs)
     other.perform(Adopt("a", blob))
     assert torch.equal(other.trainer.net[1].running_mean, one.trainer.net[1].running_mean)
-    assert other.trainer.net[1].num_batches_tracked == 0
+    assert other.trainer.net[1].num_batches_tracked == 20
 
 
 @pytest.mark.parametrize("ref", [A, MISSING, Ref("../../outside"), Ref("/" * 64)])

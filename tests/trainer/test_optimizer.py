@@ -193,5 +193,5 @@ def test_batch_norm_sees_each_micro_batch(monkeypatch):
     counters = []
     for one in (at_once, in_pieces):
         one.perform(Train(1))
-        counters += [int(counter) for counter in one.trainer.vector.counters.values()]
+        counters += [int(counter) for counter in one.trainer.vector.extras.changed().values()]
     assert counters == [1, 4]

@@ -91,7 +91,8 @@ def run_round(members, cuts, steps=2):
 @pytest.mark.parametrize("task", [GPT, CNN, NORMALISED], ids=["gpt", "cnn", "batch norm"])
 def test_rotating_stages_take_the_steps_of_whole_models_and_evaluate_them(member, task):
     split, whole = ([member(kind, **task) for _ in range(2)] for kind in (SplitEngine, Engine))
-    assert split[0].perform(Publish("p")) == whole[0].perform(Publish("p"))
+    values = Publish("p", ranges=((0, whole[0].ready().numbers),))  # a split model sends no extras
+    assert split[0].perform(values) == whole[0].perform(values)
     for turn in (1, -1, 1):
         answers, _ = run_round(split[::turn], [2]), run_round(whole[::turn], [2])
     assert torch.allclose(weights(split[1]), weights(whole[1]), rtol=0, atol=1e-6)

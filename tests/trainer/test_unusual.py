@@ -81,7 +81,7 @@ def test_a_model_that_replaces_its_tensors_learns_as_in_plain_pytorch(engine, va
     expected = plain_loop(name, 30).state_dict()
     for entry, view in one.trainer.vector.views(weights(one)):
         torch.testing.assert_close(view, expected[entry.name], rtol=1e-5, atol=1e-6)
-    assert int(one.trainer.vector.counters["steps"]) == 30
+    assert int(one.trainer.vector.extras.changed()["steps"]) == 30
 
 
 def test_a_model_that_replaces_its_tensors_evaluates_the_named_weights(engine, variant):

@@ -36,7 +36,7 @@ def test_trained_parameters_first_then_frozen_then_buffers():
     ]
     assert vector.spec.trainable == 15 + 3 + 3
     assert vector.spec.count == vector.spec.trainable + 9 + 3 + 6
-    assert list(vector.counters) == ["norm.num_batches_tracked"]
+    assert list(vector.extras.changed()) == ["norm.num_batches_tracked"]
 
 
 def test_model_and_vector_are_the_same_memory():
@@ -68,7 +68,9 @@ def test_replaced_buffers_are_taken_in():
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float16, torch.complex64])
 def test_only_float32_is_shared(dtype: torch.dtype):
     net = nn.Linear(2, 2)
-    net.register_buffer("other", torch.zeros(1, dtype=dtype))
+    net.register_buffer("beside", torch.zeros(1, dtype=dtype))
+    assert Vector(net).spec.count == 6
+    net.other = nn.Parameter(torch.zeros(1, dtype=dtype))
     with pytest.raises(ManifestError, match="`other` of the model"):
         Vector(net)
 

@@ -30,7 +30,7 @@ from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.shared_files import download
 from p2ptrain.home.swarms import SwarmFolder
-from p2ptrain.membership.blob_index import SIZE_RATIO_MAX
+from p2ptrain.membership.blob_index import largest_blob
 from p2ptrain.net.admission.join import network_of
 from p2ptrain.net.admission.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
 from p2ptrain.net.admission.succession import COPIES_MAX, KeptCopy, with_copy
@@ -169,9 +169,7 @@ class WeightKeeper:
             return 0
         if self._ready is None:
             return rules.weights_bytes
-        return min(
-            rules.weights_bytes, limits.BLOB_HEADER_BYTES_MAX + SIZE_RATIO_MAX * self._ready.blob_bytes
-        )
+        return min(rules.weights_bytes, largest_blob(self._ready))
 
     @property
     def _loss(self) -> float:

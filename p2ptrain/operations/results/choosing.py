@@ -69,9 +69,8 @@ def swarm_model(home: Home, folder: SwarmFolder, device: str, *, fetches: bool =
         return Chosen(model, _with_new_summaries(home, folder, model) or words)
     stage, age = folder.stage(), _age(folder, model)
     try:
-        outcome = fetching.fetch(
-            home, folder, BYTES_PER_VALUE_MAX * model.vector.spec.count + BLOB_HEADER_BYTES_MAX
-        )
+        bytes_max = BYTES_PER_VALUE_MAX * model.vector.spec.count + model.vector.extras.bytes_max
+        outcome = fetching.fetch(home, folder, bytes_max + BLOB_HEADER_BYTES_MAX)
         problem = "no other member has answered" if outcome == "unanswered" else ""
     except P2PTrainError as error:
         outcome, problem = "", f"the swarm could not be asked ({error.message})"
@@ -112,7 +111,7 @@ def _load(model: TrainedModel, folder: SwarmFolder, *, compares: bool) -> str:
     best = record.best
     if record.last is not None and (settled := record.settled_offer):
         with suppress(WeightsError):  # the checkpoint has them too, unless it was not saved yet
-            model.vector.load(_decoded(model, folder.blobs / settled.blob))
+            model.vector.load(*_decoded(model, folder.blobs / settled.blob))
             return LAST
     is_last = record.last is not None and record.last.step == model.step
     is_unscored = record.kept is None and not is_last
@@ -195,14 +194,16 @@ def _content(file: Path) -> bytes:
     return data
 
 
-def _decoded(model: TrainedModel, file: Path) -> Tensor:
+def _decoded(model: TrainedModel, file: Path) -> tuple[Tensor, dict[str, Tensor] | None]:
     from p2ptrain.trainer.weights import packing
 
-    return packing.decode(_content(file), model.vector.spec, model.setup.codec)
+    data, spec, extras = _content(file), model.vector.spec, model.vector.extras
+    values = packing.decode(data, spec, model.setup.codec, has_extras=bool(extras.bytes_max))
+    return values, extras.decode(tail) if (tail := packing.extras_of(data, spec)) else None
 
 
 def _load_file(model: TrainedModel, file: Path) -> None:
-    model.vector.load(_decoded(model, file))
+    model.vector.load(*_decoded(model, file))
     model.memory = b""  # the checkpoint's memory describes other weights
 
 
@@ -263,7 +264,7 @@ def _consider(model: TrainedModel, folder: SwarmFolder, offered: Fetched) -> str
     is_text = model.task.text is not None
     name = clean(offered.source)
     record = _record(folder, model)
-    before = model.vector.flat.to("cpu", copy=True), model.step
+    before = model.vector.flat.to("cpu", copy=True), model.vector.carried(), model.step
     try:
         with waiting("evaluating the swarm's model"):
             own = _figure(model.score("validation", is_brief=True)[0])
@@ -281,8 +282,8 @@ def _consider(model: TrainedModel, folder: SwarmFolder, offered: Fetched) -> str
     except P2PTrainError as error:
         problem = f"the newer weights of {name} could not be evaluated ({error.message})"
     if problem:
-        model.vector.load(before[0])
-        model.step = before[1]
+        model.vector.load(*before[:2])
+        model.step = before[2]
         result.refuse(folder)
     else:
         result.accept(folder, replace(offered, loss=found.loss, accuracy=found.accuracy))

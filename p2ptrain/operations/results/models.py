@@ -77,7 +77,8 @@ def shared_result(
 ) -> TrainedModel:
     """Load `count` fragments of shared weights, which have been trained on `work` examples."""
     result = build_model(setup_of(home, folder, device))
-    if result.vector.spec.count > result.parameters and has_checkpoint(folder):
+    has_buffers = result.vector.spec.count > result.parameters or result.vector.extras.bytes_max
+    if has_buffers and has_checkpoint(folder):
         result.load_checkpoint(folder.checkpoint)  # for the buffers, which are not shared
     result.load_fragments(count, parts)
     result.step = work // max(1, getattr(result.cfg, "batch_size", 1))

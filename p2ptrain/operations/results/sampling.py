@@ -50,8 +50,9 @@ def loop_sampler(home: Home, folder: SwarmFolder, setup: Setup) -> tuple[Sampler
         ConfigError: sampling needs the user's script, which is not running.
     """
     from p2ptrain.trainer.loop import result as loop_result
+    from p2ptrain.trainer.loop.layout import read_layout
 
-    layout = loop_result.read_layout(setup)
+    layout = read_layout(setup)
     if layout.shows and daemon_status(home, folder):
         return lambda prompt: connect(home).sample(prompt).text, layout.talks
     if not layout.talks and layout.form != "timm":

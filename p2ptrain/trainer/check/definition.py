@@ -17,7 +17,7 @@ from p2ptrain.trainer.check.context import BATCH_SIZE, CheckContext, TaskError, 
 from p2ptrain.trainer.data.loader import Examples, load, load_cached, split, tensors_of
 from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.task import Task, find
-from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights import packing, plain
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.importing import abbreviate
 from p2ptrain.trainer.weights.vector import Vector, VectorSpec, raw_bytes
@@ -97,6 +97,8 @@ def check_model(ctx: CheckContext) -> str:
             "derive names and shapes from the config alone",
         )
     unequal = [entry.name for entry, one in first.views(first.flat) if not one.equal(entry.view(second.flat))]
+    ours, theirs = (plain.by_name(one.extras.first) for one in (first, second))
+    unequal += [name for name, one in ours.items() if not plain.are_equal(one, theirs.get(name, {}))]
     if unequal:
         raise TaskError(
             f"the initial weights differ despite the same seed: {abbreviate(unequal)}",
@@ -111,7 +113,7 @@ def check_model(ctx: CheckContext) -> str:
 
 def _flat(ctx: CheckContext, net: nn.Module) -> Vector:
     try:
-        return Vector(net.to(ctx.device))
+        return Vector(net.to(ctx.device), is_foreign=True)
     except ManifestError as error:
         fix = error.hint or "the parameters must be in net.parameters() with requires_grad on"
         raise TaskError(error.message, fix) from None
@@ -127,7 +129,7 @@ def _difference(first: VectorSpec, second: VectorSpec) -> str:
 
 
 def check_size(ctx: CheckContext) -> str:
-    spec = Vector(ctx.net).spec
+    spec = Vector(ctx.net, is_foreign=True).spec
     try:
         sizes = {codec: packing.blob_bytes(spec, codec) for codec in CODECS}
     except P2PTrainError as error:

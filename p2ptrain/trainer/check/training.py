@@ -14,10 +14,11 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.trainer.check.context import CheckContext, TaskError, checked_code, shapes, track_layers
 from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.export_files import storable
 from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import TrainerEffect
 from p2ptrain.trainer.training import optimizer as optimizers
-from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights import importing, packing, plain
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.evaluate import Evaluator, Score
@@ -127,7 +128,7 @@ def check_layers(ctx: CheckContext) -> str:
         ctx.notes.append((f"the loss does not call the model with a single tensor: {ONE_LAYER}", LAYERS_HINT))
         ctx.figures["layers"] = 1
         return "one"
-    chain = LayerChain(net, Vector(net).spec, net_input)
+    chain = LayerChain(net, Vector(net, is_foreign=True).spec, net_input)
     with checked_code("the model cannot be run layer by layer"):
         results = []
         for compute in (net, chain.run):
@@ -155,7 +156,7 @@ def check_gradient(ctx: CheckContext) -> str:
             f"these parameters never get a gradient: {abbreviate(without)}",
             "use them in the forward pass, leave them out, or set requires_grad=False",
         )
-    gradients = {name: value.grad for name, value in trained.items() if value.grad is not None}
+    gradients = {name: value.grad.to_dense() for name, value in trained.items() if value.grad is not None}
     non_finite = [name for name, gradient in gradients.items() if not gradient.isfinite().all()]
     if non_finite:
         raise TaskError(
@@ -170,7 +171,7 @@ def check_gradient(ctx: CheckContext) -> str:
 def check_optimizer(ctx: CheckContext) -> str:
     """Take a step and check that the optimiser's state can be saved."""
     net = ctx.fresh_model()
-    vector = Vector(net)
+    vector = Vector(net, is_foreign=True)
     with checked_code("the optimiser cannot be built"):
         optimizer = optimizers.build(ctx.task, ctx.cfg, net, vector)
     if not isinstance(optimizer, torch.optim.Optimizer):
@@ -216,7 +217,7 @@ def _falls(losses: tuple[float, float]) -> bool:
 def _overfit(ctx: CheckContext, own: bool) -> tuple[tuple[float, float], int]:
     """Train on one batch. Return its loss before and after, and the number of steps."""
     net = ctx.fresh_model()
-    vector = Vector(net)
+    vector = Vector(net, is_foreign=True)
     optimizer: torch.optim.Optimizer = torch.optim.Adam(net.parameters(), 1e-3)
     if own:
         optimizer = optimizers.build(ctx.task, ctx.cfg, net, vector)
@@ -250,10 +251,10 @@ def check_evaluation(ctx: CheckContext) -> str:
     with checked_code("test data cannot be prepared"):
         few = examples.take(slice(min(8, len(examples))))
         batch = ctx.task.prepared(ctx.cfg, few, False)
-    before = {name: value.clone() for name, value in net.state_dict().items() if isinstance(value, Tensor)}
+    before = plain.copied(storable(net.state_dict()))
     with torch.no_grad():
         _checked_loss(ctx, net.eval(), batch, min(8, len(examples)), loss_fn, name)
-    net.load_state_dict(before, strict=False)
+    importing.load_into(before, net)
     net.train()
     with checked_code(f"`{name}` fails on test data"):
         evaluator = Evaluator(net, ctx.task, ctx.cfg, probe)
@@ -261,8 +262,8 @@ def check_evaluation(ctx: CheckContext) -> str:
         for seed in (0, 0, 1):
             ctx.randomness.reseed(seed)
             scores.append(evaluator.score(examples))
-    after = net.state_dict()
-    changed = [key for key, value in before.items() if not torch.equal(value.cpu(), after[key].cpu())]
+    after = plain.by_name(storable(net.state_dict()))
+    changed = [name for name, one in plain.by_name(before).items() if not plain.are_equal(one, after[name])]
     if changed:
         raise TaskError(
             f"evaluation changes the model: {abbreviate(changed)}",
@@ -323,7 +324,7 @@ class TrialPeer:
         self.blobs.share_from(theirs, other.blobs)
         reply = self.do(Evaluate("check", (own, theirs), examples_max=1))
         with self.blobs.open(own) as content:
-            length = packing.norm(packing.decode(content, Vector(self._ctx.net).spec, "f32"))
+            length = packing.norm(packing.decode(content, Vector(self._ctx.net).spec, "f32", has_extras=True))
         return bool(reply.distances[1] > TOLERANCE * (1 + length))
 
 

@@ -10,58 +10,29 @@ from typing import Any
 
 import msgspec
 import torch
-from msgspec import Struct
-from torch import Tensor, nn
+from torch import nn
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.protocol.types import clean
 from p2ptrain.system import durable
 from p2ptrain.trainer import export_files, older_libraries
 from p2ptrain.trainer.libraries import require
+from p2ptrain.trainer.loop.first_weights import first_extras
+from p2ptrain.trainer.loop.layout import LAYOUT, ModelLayout, read_layout
 from p2ptrain.trainer.loop.user_loop import UserLoop, fingerprint_of, logger
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import Evaluation
 from p2ptrain.trainer.swarm_files import SwarmFileStore, parse
 from p2ptrain.trainer.task import summarise_error, user_code
-from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights import extras, packing, plain
 from p2ptrain.trainer.weights.checkpoint import peek
-from p2ptrain.trainer.weights.vector import VectorSpec, raw_bytes
+from p2ptrain.trainer.weights.vector import extras_in, raw_bytes
 
-LAYOUT, SCORE, CONFIGS = "layout.json", "score.json", "configs"
+SCORE, CONFIGS = "score.json", "configs"
 
 KEPT_BYTES_MAX = 4 * MIB
 """Frozen weights up to this size are saved, since they may be random and differ in the next run."""
-
-
-class ModelLayout(Struct, frozen=True):
-    """Maps a checkpoint's values to named tensors.
-
-    frozen: the dtype and shape of each frozen parameter, in file order.
-    form: the model's library, or `state_dict`.
-    names: for `form` and `state_dict`, maps each exported tensor's name to its name in the vector.
-    shows: the loop has a `sample` function. talks: it is a language model with a tokeniser.
-    """
-
-    spec: VectorSpec
-    frozen: dict[str, tuple[str, list[int]]]
-    form: str
-    names: dict[str, dict[str, str]]
-    shows: bool
-    talks: bool
-
-
-def read_layout(setup: Setup) -> ModelLayout:
-    """Read what `describe` wrote. Raises ConfigError if it is missing."""
-    try:
-        return msgspec.json.decode(Path(setup.checkpoint_folder, LAYOUT).read_bytes(), type=ModelLayout)
-    except OSError, msgspec.DecodeError:
-        name = clean(setup.task.partition(":")[2])
-        raise ConfigError(
-            f"`{name}` is trained by your own loop, and only that script defines the model",
-            "run the script once: it saves a description of the model",
-        ) from None
 
 
 def describe(loop: UserLoop, setup: Setup) -> None:
@@ -99,10 +70,11 @@ def describe(loop: UserLoop, setup: Setup) -> None:
 
 
 def write_frozen(loop: UserLoop, setup: Setup) -> None:
-    """Add the frozen weights to the swarm's files if they are missing."""
+    """Add the first frozen weights to the swarm's files if they are missing."""
     store = SwarmFileStore(Path(setup.file_folder))
     if not store.path(str(setup.task_config["frozen"])).exists():
-        store.put(map(raw_bytes, loop.vector.frozen.values()))
+        first = loop.vector.extras.first
+        store.put(raw_bytes(first.get(name, one)) for name, one in loop.vector.frozen.items())
 
 
 def write_score(setup: Setup, step: int, event: Evaluated) -> None:
@@ -191,9 +163,12 @@ class LoopResult:
             return ""
         tensors, names = self._tensors(), self.layout.names[form]
         found = {key: tensors[name] for key, name in names.items() if name in tensors}
+        note = export_files.WITHOUT_FROZEN if len(found) < len(names) else ""
+        if form == export_files.STATE_DICT:  # training may have added buffers, or untied them
+            known = set(names.values()) - set(names)
+            found |= {name: one for name, one in tensors.items() if name not in known}
         export_files.write_weights(found, folder, form)
-        partly = "The frozen weights are not in the file: load it into the base model with `strict=False`."
-        return partly if len(found) < len(names) else ""
+        return note
 
     def rebuild(self) -> tuple[Any, Any]:
         """Return the library model and its tokeniser, if any. Adapters need a named base model."""
@@ -224,13 +199,15 @@ class LoopResult:
             base = transformers.AutoModelForCausalLM.from_pretrained(name, revision=config.revision, **safe)
             return library.PeftModel.from_pretrained(base, folder), tokenizer
 
-    def _tensors(self) -> dict[str, Tensor]:
-        saved, layout = self._state.tensors, self.layout
-        tensors = {name[len("counter/") :]: one for name, one in saved.items() if name.startswith("counter/")}
-        tensors |= {entry.name: entry.view(saved["weights"]) for entry in layout.spec.entries}
+    def _tensors(self) -> dict[str, Any]:
+        saved, layout, store = self._state.tensors, self.layout, SwarmFileStore(Path(self.setup.file_folder))
+        tensors = {entry.name: entry.view(saved["weights"]) for entry in layout.spec.entries}
         reference = self.setup.task_config.get("frozen")
-        if reference and (file := SwarmFileStore(Path(self.setup.file_folder)).path(str(reference))).exists():
+        if reference and (file := store.path(str(reference))).exists():
             for name, (dtype, shape) in layout.frozen.items():
                 tensors[name] = torch.empty(shape, dtype=getattr(torch, dtype))
             packing.load_raw(file, [tensors[name] for name in layout.frozen])
-        return tensors
+        first = extras.kept(first_extras(self.setup.task_config, store))
+        if not layout.frozen.keys() <= tensors.keys() | first.keys():  # a part of the base is of no use
+            first = {key: one for key, one in first.items() if key not in layout.frozen}
+        return tensors | plain.unpacked(first) | plain.unpacked(extras_in(saved))

@@ -8,6 +8,7 @@ import math
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -24,6 +25,8 @@ from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import losses
 from p2ptrain.trainer.data.loader import BatchLoader, Selection, Splits
 from p2ptrain.trainer.learner import EvaluatorLike, LearnerParts
+from p2ptrain.trainer.loop.schedules import PREFIX as SCHEDULE
+from p2ptrain.trainer.loop.schedules import Schedules
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import Randomness, derive_seed
@@ -155,7 +158,6 @@ class UserLoop(NamedTuple):
     start: str | None = None
     sample: Callable[[nn.Module, str], Any] | None = None
     tokenizer: Any = None
-    has_own_base: bool = False
 
 
 @contextmanager
@@ -189,7 +191,9 @@ class UserLoopTrainer:
         self._seed, self._warns = seed, loop.start == attach.START_FOUNDER
         restores_start = loop.restart is None and (self._warns or bool(self.vector.frozen))
         self._first = self.vector.state(CPU) if restores_start else None
-        self.thawed: dict[str, Tensor] = dict(self.vector.frozen) if loop.has_own_base else {}
+        self._has_thawed = False
+        warn = partial(logger.warning, "p2ptrain: %s")
+        self._schedules = None if loop.optimizer is None else Schedules(loop.optimizer, warn)
         self._lr_scale = 1.0
         state = loop.optimizer.state if loop.optimizer is not None else {}
         is_new = not any(map(_has_stepped, state.values()))
@@ -265,15 +269,20 @@ class UserLoopTrainer:
         return True
 
     def check_frozen(self) -> None:
-        """Remember the parameters that the loop has unfrozen. Only the final agreement covers them."""
-        found = {name: one for name, one in self.vector.frozen.items() if one.requires_grad}
-        if found and not self.thawed:
+        """Warn once of parameters that the loop has unfrozen. They are extras, which are not averaged."""
+        found = next((name for name, one in self.vector.frozen.items() if one.requires_grad), "")
+        if found and not self._has_thawed:
+            self._has_thawed = True
             logger.warning(
-                "p2ptrain: `%s` was frozen at `attach`, so each member trains it alone, and only the script "
-                "saves it; freeze it after `attach` instead",
-                next(iter(found)),
+                "p2ptrain: `%s` was frozen at `attach`, so each member trains it alone; "
+                "freeze it after `attach` instead",
+                found,
             )
-        self.thawed |= found
+
+    def resume_schedules(self) -> None:
+        """Call this before the optimiser's first step. Later calls do nothing."""
+        if self._schedules:
+            self._schedules.on_step(self._lr_scale)
 
     def reset_optimizer(self) -> None:
         """Reset the optimiser to its initial state."""
@@ -285,19 +294,23 @@ class UserLoopTrainer:
     def state(self) -> TrainingState:
         """Return a copy of the known training state."""
         tensors = {"samples": torch.tensor(self.samples), **self.vector.state(CPU)}
-        if self._optimizer is None:
+        if self._optimizer is None or self._schedules is None:
             return tensors, {}
+        schedules = self._schedules.state(self._lr_scale)
         try:
             saved, values = optimizers.state(self._optimizer, CPU)
         except ManifestError:
-            return tensors, {}  # save the weights at least; the optimiser starts afresh on resume
+            return tensors, schedules  # save the weights at least; the optimiser starts afresh on resume
         tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
-        return tensors, values
+        return tensors, values | schedules
 
     def restore(self, tensors: Mapping[str, Tensor], values: dict[str, Number]) -> None:
         """Load what `state` returned. An optimiser of a different type starts afresh."""
         self.vector.restore(tensors)
         self.samples, self.resets = int(tensors["samples"]), self.resets + 1
+        if self._schedules:
+            self._schedules.restore(values)
+        values = {name: one for name, one in values.items() if not name.startswith(SCHEDULE)}
         if self._optimizer is not None and values:
             optimizers.restore(self._optimizer, strip_prefix("optimizer/", tensors), values)
 

@@ -1,8 +1,7 @@
 """A script's model as a vector, without a change that the script could notice."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from operator import attrgetter
 
 import torch
 from torch import Tensor, nn
@@ -22,16 +21,18 @@ class ScriptVector(Vector):
     """
 
     dtypes = (torch.float32, torch.bfloat16, torch.float16)
+    shares_statistics = False
 
     def __init__(self, net: nn.Module, *, with_frozen: bool = False) -> None:
-        super().__init__(net, gradients=False, with_frozen=with_frozen)
+        super().__init__(net, gradients=False, with_frozen=with_frozen, is_foreign=True)
 
-    def _bind(self, net: nn.Module, floats: dict[str, Tensor]) -> None:
-        self._net, self._places = net, list[tuple[Callable[[], Tensor], Tensor]]()
-        modules = dict(net.named_modules())
+    def _bind_parameters(self, net: nn.Module, floats: dict[str, Tensor]) -> None:
+        self._places = list[tuple[Callable[[], Tensor], Tensor]]()
+        modules, parameters = dict(net.named_modules()), dict(net.named_parameters())
         for entry, view in self.views(self.flat):
+            if entry.name not in parameters:
+                continue
             tensor, (owner, _, name) = floats[entry.name], entry.name.rpartition(".")
-            view.copy_(tensor.detach())
             self._places.append((partial(getattr, modules[owner], name), view))
             is_alike = (tensor.dtype, tensor.device, tensor.stride()) == (
                 view.dtype,
@@ -49,12 +50,14 @@ class ScriptVector(Vector):
         for find, view in self._places:
             if (tensor := find().data).data_ptr() != view.data_ptr():
                 tensor.copy_(view) if is_written else view.copy_(tensor)
-        self.counters = {name: attrgetter(name)(self._net) for name in self.counters}
+        self.spread() if is_written else self._gather()
         self._version, self.writes = self.flat._version, self.writes + is_written
         return False
 
-    def load(self, values: Tensor) -> None:
+    def load(self, values: Tensor, extras: Mapping[str, Tensor] | None = None) -> None:
         self.flat.copy_(values)
+        if extras is not None:
+            self.extras.load(extras)
         self._version = -1
         self.settle()
 
@@ -62,4 +65,4 @@ class ScriptVector(Vector):
         for find, view in self._places:
             if (tensor := find()).data_ptr() == view.data_ptr():
                 tensor.data = tensor.data.clone()
-        self._places = []
+        self._places, self._mirrors = [], []

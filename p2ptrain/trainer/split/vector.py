@@ -1,6 +1,6 @@
 """A model whose weights are on disk, except for those that are being trained."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -31,7 +31,9 @@ class SplitVector(Vector):
                 one.data = one.data.to(device, copy=True)
         super().__init__(net, gradients=False, allocate=partial(disk.zeros, folder))
         named: dict[str, Tensor] = {**dict(net.named_parameters()), **dict(net.named_buffers())}
-        self.tensors = {entry: named[entry.name] for entry in self.spec.entries}
+        self.tensors = {one: named[one.name] for one in self.spec.entries if one.name not in self.wild}
+        for name in self.wild:
+            named[name].data = named[name].data.to(device)
         self.held: dict[TensorSpec, Tensor] = {}
         self._device = device
 
@@ -57,8 +59,8 @@ class SplitVector(Vector):
         for entry, tensor in self.held.items():
             disk.copy(entry.view(self.flat), tensor)
 
-    def load(self, values: Tensor) -> None:
-        super().load(values)
+    def load(self, values: Tensor, extras: Mapping[str, Tensor] | None = None) -> None:
+        super().load(values, extras)
         for entry, tensor in self.held.items():
             disk.copy(tensor.data, entry.view(values))
 

@@ -5,6 +5,7 @@ the learning rate by it would make a member diverge between exchanges. So part o
 which is as fast in the long run and gives the members' noise time to cancel.
 """
 
+from collections.abc import Callable
 from math import cos, pi, sqrt
 from typing import Any
 
@@ -70,9 +71,11 @@ class LoopGain:
     """Scales a custom loop's learning rate through optimiser hooks, invisibly to its scheduler.
 
     gain: see `Train`. power: of it, which multiplies the rate. signal: measured while a gain is set.
+    `first` is called before each step, while the rates are the script's.
     """
 
-    def __init__(self, optimizer: optim.Optimizer | None) -> None:
+    def __init__(self, optimizer: optim.Optimizer | None, first: Callable[[], None] = lambda: None) -> None:
+        self._first = first
         self.gain: float | None = None
         self.power = 1.0
         self.signal = GradientSignal()
@@ -90,6 +93,7 @@ class LoopGain:
 
     def _before(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()  # the last step may have raised
+        self._first()
         if self.gain in (None, 1.0):
             return
         self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr")]

@@ -40,6 +40,7 @@ _ELEMENTWISE: set[type[optim.Optimizer]] = {
 """These treat each value independently, so several tensors can be passed as one."""
 
 _ADAMS = optim.Adam, optim.AdamW
+_TABLES = nn.Embedding, nn.EmbeddingBag
 
 Number = bool | int | float | None
 TrainingState = tuple[dict[str, Tensor], dict[str, Number]]
@@ -68,6 +69,8 @@ def build(
     """
     optimizer = per_tensor(task, cfg, net)
     if type(optimizer) not in _ELEMENTWISE:
+        if task.optimizer is not None and isinstance(optimizer, optim.Optimizer):
+            _restore_sparse_gradients(optimizer, net)
         return optimizer
     groups = [
         group | {"params": _flat_slices(group["params"], vector, borders)} for group in optimizer.param_groups
@@ -76,6 +79,27 @@ def build(
         groups = [group | {"fused": True, "foreach": None} for group in groups]
     remade: optim.Optimizer = type(optimizer)(groups)  # type: ignore[call-arg]  # all have defaults
     return remade
+
+
+def _restore_sparse_gradients(optimizer: optim.Optimizer, net: nn.Module) -> None:
+    """Show a task's optimiser the sparse gradients that autograd has made. The vector holds them densely."""
+    tables = [one.weight for one in net.modules() if isinstance(one, _TABLES) and one.sparse]
+    if isinstance(optimizer, optim.SparseAdam):
+        tables = [one for group in optimizer.param_groups for one in group["params"]]
+    step = optimizer.step
+
+    def sparse_step(*args: Any, **kwargs: Any) -> Any:
+        dense = [(one, one.grad) for one in tables if one.grad is not None]
+        for parameter, gradient in dense:
+            parameter.grad = gradient.to_sparse(1)
+        try:
+            return step(*args, **kwargs)
+        finally:
+            for parameter, gradient in dense:
+                parameter.grad = gradient
+
+    if tables:
+        optimizer.step = sparse_step  # type: ignore[method-assign]
 
 
 def allocate_state(optimizer: optim.Optimizer) -> None:

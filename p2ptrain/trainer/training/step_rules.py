@@ -113,6 +113,7 @@ class LayerRule(StepRule):
                 parameter.requires_grad_(True)
             vector.settle()
             vector_ops.put_ranges(vector.flat, self._frozen_buffers, kept)
+            vector.spread()
 
     def zero_grad(self) -> None:
         if self._head is not None:

@@ -23,7 +23,7 @@ from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
 from p2ptrain.trainer.seeds import Randomness, derive_seed, start_of
-from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, is_built_in
 from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
@@ -146,7 +146,7 @@ class Trainer:
     def _build(self, device: torch.device) -> tuple[nn.Module, Vector]:
         net = self._task.model(self._cfg).to(device)
         net.train()  # which may freeze parameters
-        return net, Vector(net, with_frozen=self._setup.holds_frozen)
+        return net, vector_of(net, self._setup, gradients=True)
 
     def _build_optimizer(self) -> torch.optim.Optimizer:
         is_fused = self._suits_lean and self.vector.flat.is_cuda
@@ -374,7 +374,7 @@ class Trainer:
         return self._drawn(seed).flat
 
     def _drawn(self, seed: int) -> Vector:
-        return Vector(self.new_model(seed), gradients=False, with_frozen=self._setup.holds_frozen)
+        return vector_of(self.new_model(seed), self._setup)
 
     def new_model(self, seed: int | None = None) -> nn.Module:
         """Build another model on the CPU, by default with the swarm's initial weights."""
@@ -561,6 +561,12 @@ class Trainer:
             result = self.compute_mode.apply(self._task.loss, net, batch)
         loss: Tensor = result[0] if isinstance(result, tuple) else result
         return loss.mean() if loss.ndim else loss
+
+
+def vector_of(net: nn.Module, setup: Setup, *, gradients: bool = False) -> Vector:
+    """Return the vector of a task's model."""
+    is_foreign = not is_built_in(setup.task)
+    return Vector(net, gradients=gradients, with_frozen=setup.holds_frozen, is_foreign=is_foreign)
 
 
 def _close(ours: Tensor, theirs: Tensor) -> bool:

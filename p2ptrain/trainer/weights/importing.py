@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer.weights import old_torch_files
+from p2ptrain.trainer.weights import extras, old_torch_files, plain
 
 WEIGHT_KEYS = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "weights")
 """Keys under which training scripts usually save the weights."""
@@ -124,21 +124,37 @@ def _refuse_other_kinds(path: Path, head: bytes) -> None:
             raise WeightsError(f"{path} is a zip archive, but not a torch checkpoint", FORMAT_HINT)
 
 
-def load_into(found: Mapping[str, Tensor], net: nn.Module) -> None:
+def load_weights(net: nn.Module, path: str | Path) -> None:
+    """Load an export into a model, also if it has sparse, growing or unusual buffers. Raises WeightsError."""
+    load_into(read(Path(path)), net)
+
+
+def load_into(tensors: Mapping[str, Tensor], net: nn.Module) -> None:
     """Load weights into a model, adding or removing a common name prefix.
 
     Missing or extra counters are ignored, as they do not affect the output. Tied tensors need only one name.
 
     Raises:
-        WeightsError: a name is missing or unexpected, a shape differs, or a value is not finite.
+        WeightsError: a name is missing or unexpected, a parameter's shape differs, or training had diverged.
     """
-    wanted = {name: value for name, value in net.state_dict().items() if isinstance(value, Tensor)}
+    wanted, found = net.state_dict(), plain.unpacked(tensors)
     renamed = _rename({name.replace("_orig_mod.", ""): value for name, value in found.items()}, wanted)
-    renamed = {name: value for name, value in renamed.items() if name in wanted or not _is_counter(value)}
-    filled = {wanted[name].data_ptr() for name in renamed if name in wanted}
-    needed = [name for name, value in wanted.items() if value.dtype not in COUNTERS]
-    missing = [name for name in needed if name not in renamed and wanted[name].data_ptr() not in filled]
-    extra = [name for name in renamed if name not in wanted]
+    unset = [
+        f"{prefix}.{name}".removeprefix(".")
+        for prefix, module in net.named_modules()
+        for name, buffer in module._buffers.items()
+        if buffer is None
+    ]
+    renamed = {
+        name: one for name, one in renamed.items() if name in wanted or name in unset or not _is_counter(one)
+    }
+    dense = {
+        name: one for name, one in wanted.items() if _is_dense(one) and not name.endswith(plain.EXTRA_STATE)
+    }
+    filled = {dense[name].data_ptr() for name in renamed if name in dense}
+    needed = [name for name, value in dense.items() if value.dtype not in COUNTERS]
+    missing = [name for name in needed if name not in renamed and dense[name].data_ptr() not in filled]
+    extra = [name for name in renamed if name not in wanted and name not in unset]
     if missing or extra:
         problems = {"missing": missing, "unexpected": extra}
         parts = [f"{abbreviate(names)} {problem}" for problem, names in problems.items() if names]
@@ -146,22 +162,31 @@ def load_into(found: Mapping[str, Tensor], net: nn.Module) -> None:
             f"the weights belong to another model: {', and '.join(parts)}",
             "choose the matching model: `--set model=…`",
         )
+    buffers = {*dict(net.named_buffers(remove_duplicate=False)), *unset}
+    others = {name: one for name, one in renamed.items() if name in buffers or name not in dense}
     for name, value in renamed.items():
-        if value.shape != wanted[name].shape:
-            there, here = tuple(value.shape), tuple(wanted[name].shape)
+        there, here = (tuple(getattr(one, "shape", ())) for one in (value, wanted.get(name)))
+        if name not in others and (there != here or not _is_dense(value)):
             raise WeightsError(
                 f"the shapes differ: `{name}` is {there} in the file and {here} in the model",
                 "use the settings they were trained with, such as `--set width=…`",
             )
-        if not torch.isfinite(value).all():
-            raise WeightsError(f"the weights are not finite: `{name}`", "their training run diverged")
-    with torch.no_grad():
-        for name, value in renamed.items():
-            wanted[name].copy_(value)
+        if name in dense and there == here and _is_dense(value):
+            if not extras.is_finite(value) and extras.is_finite(dense[name]):
+                raise WeightsError(f"the weights are not finite: `{name}`", "their training run diverged")
+            if name in others:
+                others[name] = value.to(dense[name].dtype)
+    for name in renamed.keys() - others.keys():
+        dense[name].copy_(renamed[name])
+    extras.put(net, others)
 
 
-def _is_counter(value: Tensor) -> bool:
-    return value.ndim == 0 and value.dtype in COUNTERS
+def _is_dense(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.layout == torch.strided
+
+
+def _is_counter(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.ndim == 0 and value.dtype in COUNTERS
 
 
 def _read_torch(path: Path, *, is_archive: bool) -> Any:
@@ -209,7 +234,7 @@ def _are_weights(value: Any) -> bool:
     return any(isinstance(one, Tensor) and one.ndim > 1 for one in inside)
 
 
-def _rename(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _rename(found: Mapping[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:
     """Add or remove the prefix that makes the most names match, preferring no change."""
     extra = {other[: -len(name)] for other in found for name in wanted if other.endswith(f".{name}")}
     missing = {name[: -len(other)] for other in found for name in wanted if name.endswith(f".{other}")}

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import torch
 
-from p2ptrain.protocol.types import Slot
+from p2ptrain.protocol.types import OWN, Slot
 from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.diloco.rule import Values
 from p2ptrain.trainer.weights.store import WeightStore
@@ -38,3 +38,4 @@ class ModelWeights:
         for at, values in enumerate(parts):
             fragments.write(flat, at, torch.from_numpy(values).to(flat.device), adds=False)
         self._store.refs.put(slot, flat)
+        self._store.extras.mix(slot, [OWN])

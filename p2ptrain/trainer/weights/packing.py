@@ -10,6 +10,8 @@ absolute, since a variance rebuilt from a difference could round to zero.
 A **partial** blob holds only the values in its ranges. The rest are zero or, in a delta, come from the base,
 which may itself be partial.
 
+A blob that is not partial may be followed by a second safetensors file, with the model's changed **extras**.
+
 Frozen and initial weights are sent only once, as concatenated raw bytes of any dtype.
 """
 
@@ -194,12 +196,14 @@ def decode(
     codec: str,
     norm_max: float = math.inf,
     find: Callable[[BlobId], Tensor] | None = None,
+    *,
+    has_extras: bool = False,
 ) -> Tensor:
     """Validate and decode a blob into a new float32 vector of shape (spec.count,).
 
     Full weights must use `codec` or f32, unless `codec` is `auto`. Deltas may use any codec, and partial
     blobs any that suits full weights. `norm_max` limits the result's norm; a delta's may be twice that.
-    `find` returns a delta's base; without it, deltas are refused.
+    `find` returns a delta's base; without it, deltas are refused. With `has_extras`, more may follow.
 
     Raises:
         BaseMissingError: the delta is valid but its base is missing.
@@ -212,12 +216,13 @@ def decode(
     expects = codec == AUTO or (encoding.whole if kind.ranges else kind.codec in (codec, EXACT))
     if (find is None and base is not None) or (base is None and not expects):
         raise WeightsError(f"unexpected {'delta' if base else 'weights'} with the codec `{kind.codec}`")
-    start = check_header(data, spec, kind)
+    start = check_header(data, spec, kind, has_extras=has_extras)
     trained_ranges, fixed_ranges = _split(spec, kind.ranges)
     at = start + 4 * count_values(fixed_ranges)
     fixed = _tensor(data[start:at]).view(torch.float32)
     count = count_values(trained_ranges)
-    trained = encoding.decode(_tensor(data[at:]), count) if count else torch.empty(0)
+    end = start + _body_bytes(spec, encoding, kind.ranges)
+    trained = encoding.decode(_tensor(data[at:end]), count) if count else torch.empty(0)
     whole = None
     if base is not None and find is not None:
         check_norm(norm(trained), 2 * norm_max)
@@ -234,11 +239,17 @@ def decode(
     return vector
 
 
-def check_header(data: Buffer, spec: VectorSpec, kind: BlobKind) -> int:
+def extras_of(data: Buffer, spec: VectorSpec) -> bytes:
+    """Return what follows the values of a blob that `decode` accepts."""
+    kind = kind_of(data)
+    return b"" if kind is None else bytes(data[blob_bytes(spec, *kind) :])
+
+
+def check_header(data: Buffer, spec: VectorSpec, kind: BlobKind, *, has_extras: bool = False) -> int:
     """Return where a blob's values start. Raises WeightsError unless its header and size fit the model."""
     expected = header(spec, *kind)
     size_bytes = len(expected) + _body_bytes(spec, codecs.find(kind.codec), kind.ranges)
-    if len(data) != size_bytes:
+    if len(data) != size_bytes and not (len(data) > size_bytes and has_extras and not kind.ranges):
         raise WeightsError(f"weights of {len(data)} bytes instead of {size_bytes}")
     if bytes(data[: len(expected)]) != expected:
         raise WeightsError("weights of another model, or in another format")

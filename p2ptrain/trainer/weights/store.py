@@ -23,6 +23,7 @@ from p2ptrain.trainer.weights import codecs, disk, packing
 from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.averaging import combine
 from p2ptrain.trainer.weights.blobs import BlobStorage
+from p2ptrain.trainer.weights.carried import CarriedExtras
 from p2ptrain.trainer.weights.vector import Vector
 
 CACHE_BYTES_MAX = 512 * limits.MIB
@@ -102,6 +103,7 @@ class WeightStore:
     A large snapshot is read only to be evaluated and published, so it waits in `folder` if memory is scarce.
 
     Attributes:
+        extras: those that go with each of the vectors.
         usual_norm: a floor for the local norm when checking peers' weights.
     """
 
@@ -122,6 +124,7 @@ class WeightStore:
         self._is_large = bool(folder) and home.type == "cpu" and vector.flat.nbytes > ON_DISK_BYTES
         self._start_norm = packing.norm(vector.flat)
         self.refs = WeightCache(self._decode)
+        self.extras = CarriedExtras(vector, blobs)
 
     def own(self) -> Tensor:
         """Return a copy of the local weights."""
@@ -157,13 +160,23 @@ class WeightStore:
         ):
             if not (length := packing.norm(part)) <= limit:
                 raise WeightsError(f"weights with norm {length:.3g}")
-        self.refs.change(out, ranges, values.to(self.home), count)
+        values = values.to(self.home)
+        self._vector.keep_constants(values, ranges)
+        self.refs.change(out, ranges, values, count)
+        self.extras.mix(out, [OWN])
 
     def combine(self, effect: Combine) -> None:
         """Store a weighted sum of weights.
 
         Raises WeightsError if the effect is invalid, or its weights are missing.
         """
+        self._combine(effect)
+        if effect.out != OWN or not effect.ranges:
+            self.extras.mix(effect.out, [ref for _, ref in effect.terms])
+        if effect.out == OWN:
+            self._vector.spread()
+
+    def _combine(self, effect: Combine) -> None:
         spec = self._vector.spec
         is_copy = (effect.terms, effect.ranges) == (((1.0, OWN),), ())
         if self._is_large and is_copy and effect.out in (SNAPSHOT, ANCHOR):
@@ -181,6 +194,8 @@ class WeightStore:
         vectors = [vector_ops.take_ranges(self.read(ref), ranges) for _, ref in effect.terms]
         trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, spec.trainable))
         combined = combine(effect.rule, coefficients, vectors, trained)
+        if len(vectors) > 1 or coefficients != [1.0]:
+            self._vector.keep_constants(combined, ranges)
         if effect.out == OWN:
             vector_ops.put_ranges(self._vector.flat, ranges, combined)
         else:
@@ -190,6 +205,7 @@ class WeightStore:
         """Mix the anchor into the local weights a chunk at a time, since the model may fill its GPU."""
         for own, anchor in disk.chunks(self._vector.flat, self.refs.get(ANCHOR)):
             own.mul_(kept).add_(anchor.to(own.device), alpha=added)
+        self._vector.keep_constants(self._vector.flat, ((0, self._vector.spec.count),))
 
     def is_streamed(self, effect: Publish) -> bool:
         """Return whether to write these weights a chunk at a time."""
@@ -208,13 +224,11 @@ class WeightStore:
         if is_delta:  # only this thread may look up its base
             self.accept(blob)
             return lambda: None
-        spec, limit, event = self._vector.spec, self._norm_limit(), self._side_stream.now()
+        limit, event = self._norm_limit(), self._side_stream.now()
 
         def check() -> None:
-            with self._blobs.open(blob) as content, self._side_stream.after(event):
-                vector = self._side_stream.hand_over(
-                    packing.decode(content, spec, self._codec, limit).to(self.home)
-                )
+            with self._side_stream.after(event):
+                vector = self._side_stream.hand_over(self._checked(blob, limit))
             self.refs.add_decoded(blob, vector)
 
         return check
@@ -227,9 +241,14 @@ class WeightStore:
         return self.refs.get(blob)
 
     def _decode(self, blob: BlobId) -> Tensor:
-        spec, limit = self._vector.spec, self._norm_limit()
+        return self._checked(blob, self._norm_limit(), self.base)
+
+    def _checked(self, blob: BlobId, limit: float, find: Callable[[BlobId], Tensor] | None = None) -> Tensor:
+        spec, has_extras = self._vector.spec, bool(self._vector.extras.bytes_max)
         with self._blobs.open(blob) as content:
-            return packing.decode(content, spec, self._codec, limit, self.base).to(self.home)
+            vector = packing.decode(content, spec, self._codec, limit, find, has_extras=has_extras)
+        self.extras.accept(blob)
+        return vector.to(self.home)
 
     def _norm_limit(self) -> float:
         own = packing.norm(self._vector.flat)

@@ -16,23 +16,11 @@ from torch import Tensor
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.trainer.weights import disk
+from p2ptrain.trainer.weights.plain import NAMES
 from p2ptrain.trainer.weights.vector import raw_bytes
 
 CHUNK_BYTES = 8 * MIB
 
-NAMES = {
-    torch.float64: "F64",
-    torch.float32: "F32",
-    torch.float16: "F16",
-    torch.bfloat16: "BF16",
-    torch.complex64: "C64",
-    torch.int64: "I64",
-    torch.int32: "I32",
-    torch.int16: "I16",
-    torch.int8: "I8",
-    torch.uint8: "U8",
-    torch.bool: "BOOL",
-}
 DTYPES = {name: dtype for dtype, name in NAMES.items()}
 
 
