@@ -14,8 +14,8 @@ from p2ptrain.attached.member import Attached
 from p2ptrain.attached.ranks import count_ranks
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.loop.user_loop import logger, undisturbed
-from p2ptrain.trainer.seeds import Randomness, derive_seed
+from p2ptrain.trainer.loop.user_loop import logger
+from p2ptrain.trainer.seeds import Randomness, derive_seed, undisturbed
 from p2ptrain.trainer.weights.evaluate import evaluating
 
 BATCHES_MIN, EXAMPLES_MIN = 4, 32

@@ -6,7 +6,8 @@ from typing import Any
 from p2ptrain.attached.member import Attached
 from p2ptrain.attached.ranks import Ranks
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.loop.user_loop import UserLoop, UserLoopTrainer, undisturbed
+from p2ptrain.trainer.loop.user_loop import UserLoop, UserLoopTrainer
+from p2ptrain.trainer.seeds import undisturbed
 from p2ptrain.trainer.training.learning_rate import LoopGain
 from p2ptrain.trainer.weights.evaluate import evaluating
 

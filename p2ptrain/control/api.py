@@ -121,7 +121,7 @@ class Endpoint(Struct, frozen=True):
 
 
 class SwarmView(Struct, frozen=True):
-    """The active swarm."""
+    """The active swarm. best_by: the task's own metric that chooses the result, as in `Task`."""
 
     id: str
     name: str
@@ -132,6 +132,7 @@ class SwarmView(Struct, frozen=True):
     codec: str
     issuer: bool
     certificate_expires: str = ""
+    best_by: str = ""
 
 
 class PeerTraffic(Struct, frozen=True):

@@ -90,13 +90,21 @@ class Settled(Struct, frozen=True):
     candidate: Candidate | None = None
 
 
+class Tested(Struct, frozen=True):
+    """What else the test of the result has found: the loss's standard error, and the task's own metrics."""
+
+    error: float
+    examples: int
+    metrics: dict[str, float] = {}
+
+
 class Result(Struct, frozen=True):
     """Which weights are the model of a run. They are `last` if that is set, and otherwise `best`.
 
     may_be_outdated: training has gone on since the best weights, and has not been found to do harm. Whoever
         uses the model should compare the checkpoint with them.
     later_loss: the last validation loss that is known, if it is of other weights than the result.
-    test: the result on this member's test data, once it is final.
+    test, tested: the result on this member's test data, once it is final.
     data: identifies the member's own files on which the figures were measured; empty if it has none.
     settled: set with `is_final`, unless the run is one that `node/ending/last.py` or a solved head ends.
     unseen: the score on the held-out chats of a small file, before they were learnt.
@@ -111,6 +119,7 @@ class Result(Struct, frozen=True):
     data: str = ""
     settled: Settled | None = None
     unseen: Unseen | None = None
+    tested: Tested | None = None
 
     @property
     def kept(self) -> Best | None:

@@ -32,6 +32,8 @@ STATES = {
     "gpu_fault": State(FAILING, "its GPU computes wrongly"),
     "no_task": State(FAILING, "it lacks the task's module"),
     "other_task": State(FAILING, "it has another version of the task"),
+    "other_code": State(FAILING, "it has other code, and waits for the founder's"),
+    "other_data": State(FAILING, "it has other data, and waits for the founder's"),
     "crashed": State(FAILING, "its trainer has crashed"),
     "helping": State("helping", "does not train"),
     "serving": State("server"),

@@ -2,7 +2,9 @@
 
 from collections.abc import Mapping
 
-from p2ptrain.control.api import ResultView, Status
+import msgspec
+
+from p2ptrain.control.api import Point, ResultView, Status
 from p2ptrain.coordination.chat_steps import Unseen
 from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.display.formatting import number, percent
@@ -112,6 +114,11 @@ def tested_on(status: Status) -> str:
     if node.is_personal:
         return "test data like this node's"
     return "your own test data" if node.has_own_data else "test data"
+
+
+def metrics_in(point: Point) -> dict[str, float]:
+    """Return the task's own metrics in a point of the history."""
+    return msgspec.json.decode(point.metrics or "{}", type=dict[str, float])
 
 
 def own_metrics(metrics: Mapping[str, float]) -> str:

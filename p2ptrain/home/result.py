@@ -102,6 +102,11 @@ def read(folder: SwarmFolder) -> Stored | None:
     return _read(_file(folder), Stored)
 
 
+def read_in(run: Path) -> Stored | None:
+    """The same for the folder of a stage's run."""
+    return _read(run / "result", Stored)
+
+
 def has_ended(folder: SwarmFolder) -> bool:
     """Return whether the run had ended here when the daemon last ran."""
     if stored := read(folder):

@@ -7,6 +7,7 @@ The root signs the number and the manifest of the current stage into the swarm's
 """
 
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from p2ptrain.data.storage.cache import ShardCache
 from p2ptrain.home.swarms import OwnData, SwarmFolder
 from p2ptrain.migrations.manifest import read_manifest
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import durable, portable
 from p2ptrain.trainer import data_record
@@ -58,6 +59,20 @@ class PastStage(SwarmFolder):
         now = super().own_data()
         noted = now.earlier[self._stage - 1 : self._stage]
         return replace(now, path=data_record.read(self.checkpoint).path or next(iter(noted), now.path))
+
+
+def manifests(folder: SwarmFolder) -> dict[int, Manifest]:
+    """Return the manifests of the stages that this computer has taken part in, and of the current one."""
+    found = {1: read_manifest(folder.record().manifest)}
+    for stage in range(2, folder.stage()):
+        with suppress(OSError, ManifestError):
+            found[stage] = read_manifest((_archive(folder, stage) / "manifest").read_bytes())
+    return found | {folder.stage(): folder.manifest()}
+
+
+def run_folder(folder: SwarmFolder, stage: int) -> Path:
+    """Return where a stage has its `RUN_FILES`, if it has any here."""
+    return folder.path if stage == _held(folder) else _archive(folder, stage)
 
 
 def folder_of(checkpoint: Path) -> SwarmFolder:

@@ -24,6 +24,7 @@ files/            files shared by all members, see `trainer/swarm_files.py` and 
 data              the location of the user's data
 data-stamp        what that data was like when it was read
 stages/, agreed   earlier stages, and the last one that the user agreed to; see `stages.py`
+follows, code-*   for the experiments of an own task, see `experiments.py`
 consent*          for which audience the user has agreed to train on private files; see `consent.py`
 head/, withdrawn  the members' summaries for a solved head, see `summaries.py`
 met-late          the members for whom the run was lengthened, see `late_meeting.py`

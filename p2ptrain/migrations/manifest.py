@@ -33,7 +33,7 @@ def of_stage(first: bytes, later: bytes) -> bytes:
     if later:
         before, after = read_manifest(first), read_manifest(later)
         is_same = (after.task, after.strategy) == (before.task, before.strategy)
-        if not is_same or before.task not in ("text", "pictures", "table"):
+        if not is_same or not (after.experiment or before.task in ("text", "pictures", "table")):
             raise ManifestError("the swarm's new stage has another task or strategy", "leave this swarm")
     return later or first
 

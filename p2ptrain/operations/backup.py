@@ -50,6 +50,7 @@ SWARM_FILES = (
     "data",
     "data-stamp",
     "agreed",
+    "follows",
     "consent",
     "consent.public",
     "withdrawn",

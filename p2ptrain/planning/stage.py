@@ -41,6 +41,8 @@ def rising(agreed: Manifest, new: Manifest) -> list[str]:
 
 
 def _rising_costs(agreed: Manifest, new: Manifest) -> list[str]:
+    if new.experiment is not None:  # its code and its settings can do anything
+        return ["time", "traffic"]
     if agreed.task != "text" and _fixed_settings(agreed) == _fixed_settings(new):  # after `swarm add`
         is_same = agreed.task_config.get("columns") == new.task_config.get("columns")
         return [] if is_same else ["of your columns"]

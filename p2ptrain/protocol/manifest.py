@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.experiment import Experiment
 from p2ptrain.protocol.messages import Natural, Number
 from p2ptrain.protocol.schedule import Corners
 from p2ptrain.protocol.validation import explain
@@ -116,6 +117,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         what raises it.
     protocol: the protocol's number when the manifest was made. Only `migrations/` goes by it.
     pins_version: `task_version` is that of the founder's own task, and `task_config` has all its settings.
+    experiment: what else is signed of such a task.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -146,6 +148,12 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     objective: Literal["all", "own"] = "all"
     protocol: Natural = PROTOCOL
     pins_version: bool = False
+    experiment: Experiment | None = None
+
+    @property
+    def best_by(self) -> str:
+        """The task's own metric that chooses the result; empty if the loss does."""
+        return self.experiment.best_by if self.experiment else ""
 
     @property
     def has_history(self) -> bool:

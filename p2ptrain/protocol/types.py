@@ -37,6 +37,9 @@ ANCHOR, MIXED = Slot(Ref("anchor")), Slot(Ref("last-mixed"))
 SOLVED = Slot(Ref("solved"))
 """The model whose head was solved last. Checkpoints leave it out as well."""
 
+CHOSEN = Slot(Ref("chosen"))
+"""The best weights so far by the task's `best_by`, which the trainer keeps by itself."""
+
 Ranges = tuple[tuple[int, int], ...]
 """Half-open index ranges in the weight vector. An empty tuple selects everything."""
 

@@ -20,9 +20,22 @@ from torch import Tensor
 from p2ptrain.protocol import effects, inputs, limits, shared_effects
 from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
+from p2ptrain.protocol.experiment import merit
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.spot_check import SpotCheck
-from p2ptrain.protocol.types import ANCHOR, MIXED, OWN, SNAPSHOT, SOLVED, BlobId, Ref, Seconds, Slot
+from p2ptrain.protocol.types import (
+    ANCHOR,
+    CHOSEN,
+    MIXED,
+    OWN,
+    SNAPSHOT,
+    SOLVED,
+    BlobId,
+    Ref,
+    Seconds,
+    Slot,
+    is_blob,
+)
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
@@ -59,6 +72,7 @@ from p2ptrain.trainer.weights.store import WeightStore, storage_device
 
 _SLOT = "slot/"
 _SLOT_EXTRAS = "slot extras/"
+_MERIT = "merit"
 
 Job = Callable[[], Outcome | None]
 """The slow remainder of an effect. It does not touch the engine, so any thread may run it."""
@@ -136,6 +150,7 @@ class Engine:
             solver = HeadSolver if setup.task == "pictures" else AdapterSolver
             self._head = solver(parts.head, self._trainer, self.weights, summaries())
         self._memory = b""
+        self._best_by, self._best_merit = setup.experiment.best_by if setup.experiment else "", -math.inf
         self.notices, self.sentence = parts.notices, parts.sentence
         self.show, self.data, self.gallery = parts.show, parts.data, parts.gallery
         state, notices = self._checkpoints.load(self._fingerprint)
@@ -442,6 +457,12 @@ class Engine:
             if scorer is not None and effect.beside_alone:
                 summary = effect.own_summary
                 scorer.compare(partial(self._solver().alone, summary) if summary else None)
+        if (
+            self._best_by
+            and effect.split is effects.Split.VALIDATION
+            and not (effect.examples_max or effect.ranges)
+        ):
+            self._keep_if_best(effect.refs, scores)
         losses, _, accuracies, *_ = zip(*scores, strict=True) if scores else ((), (), ())
         errors = tuple(score.noise for score in scores)
         differences = tuple(difference_error(scores[0], score) for score in scores)
@@ -451,6 +472,14 @@ class Engine:
         figures = losses, errors, accuracies, tuple(distances)
         metrics = tuple(dict(score.metrics) for score in scores) if any(one.metrics for one in scores) else ()
         return inputs.Evaluated(effect.tag, *figures, len(examples), seconds, differences, answers, metrics)
+
+    def _keep_if_best(self, refs: tuple[Ref, ...], scores: list[Score]) -> None:
+        """A peer's weights count only once this member has taken them."""
+        for ref, score in zip(refs, scores, strict=True):
+            found = merit(self._best_by, score.loss, score.accuracy, score.metrics)
+            if found > self._best_merit and not is_blob(ref):
+                self.weights.combine(effects.Combine("", CHOSEN, ((1.0, ref),)))
+                self._best_merit = found
 
     def _compare(
         self, effect: effects.Evaluate, score: Callable[[], Score]
@@ -521,6 +550,8 @@ class Engine:
         for name, extras in self.weights.extras.slots.items():
             if name not in unsaved:
                 saved[f"{_SLOT_EXTRAS}{name}"] = torch.frombuffer(bytearray(save(extras)), dtype=torch.uint8)
+        if CHOSEN in slots:
+            saved[_MERIT] = torch.tensor(self._best_merit, dtype=torch.float64)
         return saved
 
     def _resume(self, state: CheckpointState) -> None:
@@ -529,6 +560,7 @@ class Engine:
             trainer.restore(state.tensors, state.facts.numbers)
         trainer.step, trainer.lr_scale = state.facts.step, state.facts.lr_scale
         self._memory = state.facts.memory
+        self._best_merit = float(state.tensors.get(_MERIT, -math.inf))
         for name in state.tensors:
             if name.startswith(_SLOT):
                 slot = Slot(Ref(name.removeprefix(_SLOT)))

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 from safetensors.torch import save_file
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.weights import plain
@@ -28,7 +28,7 @@ def storable(state: Mapping[str, Any]) -> dict[str, Tensor]:
     tensors = {
         key: part.cpu().contiguous()
         for name, one in state.items()
-        if (isinstance(one, Tensor) and not one.is_quantized) or name.endswith(plain.EXTRA_STATE)
+        if _is_stored(name, one)
         for key, part in plain.packed(name, one).items()
     }
     end = 0
@@ -37,6 +37,33 @@ def storable(state: Mapping[str, Any]) -> dict[str, Tensor]:
             tensors[name] = one.clone()
         end = max(end, one.data_ptr() + one.nbytes)
     return tensors
+
+
+def note_on(state: Mapping[str, Any]) -> str:
+    """Say how to load a `state_dict` that has values which safetensors can hold only in parts."""
+    names = (
+        name for name, one in state.items() if _is_stored(name, one) and name not in plain.packed(name, one)
+    )
+    name = next(names, "")
+    return name and f"`{name}` is stored in parts: load the file with `p2ptrain.api.load_weights(net, path)`."
+
+
+def _is_stored(name: str, value: Any) -> bool:
+    """A quantised layer lists its packed weights too, which are frozen, and which only it can read."""
+    return (isinstance(value, Tensor) and not value.is_quantized) or name.endswith(plain.EXTRA_STATE)
+
+
+def stored_names(net: nn.Module, state: Mapping[str, Any]) -> dict[str, str]:
+    """Map the names in a state of a model's own tensors to those under which the tensors are stored."""
+    called = {id(one): name for name, one in [*net.named_parameters(), *net.named_buffers()]}
+    return {key: called[id(one)] for key, one in state.items() if id(one) in called}
+
+
+def named_state(names: Mapping[str, str], stored: Mapping[str, Any], form: str) -> dict[str, Any]:
+    """Undo `stored_names`. A `state_dict` also gets the buffers that training has added or untied."""
+    found = {key: stored[name] for key, name in names.items() if name in stored}
+    renamed = set(names.values()) - set(names)
+    return found | {name: one for name, one in stored.items() if form == STATE_DICT and name not in renamed}
 
 
 def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT, edition: int = 0) -> None:

@@ -10,8 +10,7 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol.inputs import Layer
-from p2ptrain.protocol.types import clean
-from p2ptrain.trainer import data_record, device, token_bytes
+from p2ptrain.trainer import data_record, device, experiment, outline, token_bytes
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
@@ -24,7 +23,7 @@ from p2ptrain.trainer.sampling import gallery_reply, sample
 from p2ptrain.trainer.scoring import predicted_by
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.sentences import whole_sentence
-from p2ptrain.trainer.task import OtherVersionError, find, user_code
+from p2ptrain.trainer.task import user_code
 from p2ptrain.trainer.training.data_parallel import HelperProcesses
 from p2ptrain.trainer.training.memory import limit_gpu_memory
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
@@ -131,12 +130,7 @@ class _TextEvaluator:
 
 def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
     """Build the task's model and load its data. See `Engine` for the errors."""
-    task = find(setup.task, setup.format)
-    if setup.pins_version and task.version != setup.task_version:
-        raise OtherVersionError(
-            f"the task has version {task.version} here, and the swarm's has {clean(setup.task_version)}",
-            "get the founder's code, or begin another run with `p2ptrain start --task … --name NEW`",
-        )
+    task = experiment.signed_task(setup)
     cfg = task.configure(setup.task_config)
     devices = device.choose_all(setup.device)
     primary = devices[0]
@@ -151,11 +145,16 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
         columns = VerticalTask(task, cfg, primary, setup) if setup.columns else None
         task = task if columns is None else columns.task
         with doing("reading the data"):
+            experiment.check_data(task, cfg, setup)
             splits = split(task, cfg, primary, setup, notices.append) if columns is None else columns.splits
         trainer = kind(task, cfg, setup, primary, randomness, splits.training, notices.append)
         with doing("trying the model on two examples"), trainer.whole_model():
             probe = splits.validation.take(slice(2))
             evaluator = Evaluator(trainer.net, task, cfg, probe, trainer.compute_mode, trainer.evaluated_max)
+            if setup.experiment and setup.experiment.best_by:
+                experiment.check_best_by(
+                    setup.experiment.best_by, evaluator.score(splits.validation.first(2))
+                )
         if task.supply is not None and getattr(cfg, "rehearse", False):
             with interruptible():
                 task.supply(trainer.net, cfg, load(task, cfg, "train"))
@@ -175,6 +174,8 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
     if helpers is not None:
         trainer.group = helpers.connect()
     digest = fingerprint(task, cfg, setup.seed, trainer.vector.spec)
+    if setup.checkpoint_folder and trainer.vector.is_foreign:
+        outline.write(Path(setup.checkpoint_folder), task.name, trainer.net, trainer.vector, digest)
 
     def show(prompt: str) -> tuple[int, str]:
         with randomness.borrowed(), trainer.whole_model():

@@ -5,6 +5,7 @@ import hashlib
 import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -16,20 +17,30 @@ from msgspec.structs import replace
 from safetensors.torch import save_file
 from torch import nn
 
-from p2ptrain.protocol.errors import ConfigError, P2PTrainError, WeightsError
+from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.scorecard import Scorecard
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.system import durable
-from p2ptrain.trainer import scoring
+from p2ptrain.trainer import outline, scoring, source_files
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all, release_gpu_memory
 from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.diloco.rule import Values
-from p2ptrain.trainer.export_files import check_form, metadata_of, storable, write_json, write_weights
+from p2ptrain.trainer.experiment import with_start
+from p2ptrain.trainer.export_files import (
+    WITHOUT_FROZEN,
+    check_form,
+    metadata_of,
+    note_on,
+    storable,
+    write_json,
+    write_weights,
+)
 from p2ptrain.trainer.head import StoredSummaries
+from p2ptrain.trainer.outline import StoredNet
 from p2ptrain.trainer.process.hardware import torch_names
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
@@ -39,9 +50,11 @@ from p2ptrain.trainer.task import Task, find, user_code
 from p2ptrain.trainer.training.memory import is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.precision import compute_mode
 from p2ptrain.trainer.training.trainer import vector_of
-from p2ptrain.trainer.weights import importing
+from p2ptrain.trainer.weights import importing, plain
 from p2ptrain.trainer.weights.checkpoint import fingerprint, peek
 from p2ptrain.trainer.weights.evaluate import Evaluator, Score, evaluating
+from p2ptrain.trainer.weights.extras import CHECKSUM
+from p2ptrain.trainer.weights.plain import Plain
 from p2ptrain.trainer.weights.vector import EXTRA, Vector
 
 CARD_VERSION = 1
@@ -137,14 +150,35 @@ class TrainedModel:
         """The number of trainable parameters."""
         return self.vector.spec.trainable
 
+    @property
+    def fingerprint(self) -> str:
+        """That of the checkpoints which fit."""
+        if isinstance(self.net, StoredNet):
+            return self.net.outline.fingerprint
+        return fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
+
+    @property
+    def note(self) -> str:
+        """What somebody who loads its export must know; usually nothing."""
+        if isinstance(self.net, StoredNet) and self.net.lacking:
+            return WITHOUT_FROZEN
+        return note_on(self.net.state_dict())
+
+    def as_start(self) -> Plain:
+        """Return the `state_dict` for the next experiment. A large frozen base has only its checksums."""
+        first, changed = self.vector.extras.first, plain.by_name(self.vector.extras.changed())
+        sums = {key: one for key, one in first.items() if key.endswith(CHECKSUM)}
+        sums = {key: one for key, one in sums.items() if plain.name_of(key) not in changed}
+        state = self.net.state_dict()
+        return sums | storable({name: one for name, one in state.items() if name + CHECKSUM not in sums})
+
     def load_file(self, path: Path, notify: importing.Notify = lambda _: None) -> None:
         """Load a weights file; see `weights/importing.py`."""
         importing.load_into(importing.read(path, notify), self.net)
 
     def load_checkpoint(self, folder: Path) -> None:
         """Load the latest checkpoint, even during training. Raises WeightsError if there is no usable one."""
-        digest = fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
-        state = peek(folder, digest, ("weights", EXTRA))
+        state = peek(folder, self.fingerprint, ("weights", EXTRA))
         self.vector.restore(state.tensors)
         self.step = state.facts.step
         self.memory = state.facts.memory
@@ -225,7 +259,7 @@ class TrainedModel:
             return self.task.export(self.net, self.cfg, form, folder)
         check_form(form)
         write_weights(self.net.state_dict(), folder)
-        return ""
+        return self.note
 
     def save(self, path: Path) -> str:
         """Write the state dict and return the file's SHA-256. Raises ConfigError on failure."""
@@ -258,7 +292,7 @@ def build(setup: Setup) -> TrainedModel:
 
     With the device `auto`, it is on the CPU if the GPU has no room for it.
     """
-    task = find(setup.task, setup.format)
+    task = with_start(find(setup.task, setup.format), setup)
     if setup.pins_version:  # the weights are of that version, whatever the file says by now
         task = dataclasses.replace(task, version=setup.task_version)
     cfg = task.configure(setup.task_config)
@@ -275,6 +309,35 @@ def build(setup: Setup) -> TrainedModel:
             raise
     release_gpu_memory()
     return _build_on(torch.device("cpu"), task, cfg, setup)
+
+
+def build_as_trained(setup: Setup) -> TrainedModel:
+    """Like `build`. If an own task has changed since the run, the model has its weights, but cannot run."""
+    stored = outline.read(Path(setup.checkpoint_folder))
+    if stored is None:
+        return build(setup)
+    if not (setup.experiment and source_files.differing(setup.experiment.code)):
+        with suppress(ManifestError):
+            if (model := build(setup)).fingerprint == stored.outline.fingerprint:
+                return model
+    if stored.lacking:
+        with suppress(P2PTrainError):
+            stored.take_frozen(drawn_by(find(setup.task, setup.format), setup.task_config, setup.seed))
+
+    def refuse(*_: Any) -> Any:
+        raise ManifestError("the task has changed since this run", "bring its code back")
+
+    task = Task(stored.outline.task, setup.task_version, refuse, refuse, refuse, object)
+    return TrainedModel(task, None, setup, torch.device("cpu"), stored, stored.vector)
+
+
+def drawn_by(task: Task, settings: Settings, seed: int) -> nn.Module:
+    """Return the model with which a swarm of this seed begins, on the CPU."""
+    randomness = Randomness(torch.device("cpu"))
+    with randomness.borrowed(), user_code("the model cannot be built"):
+        cfg = task.configure(settings)
+        randomness.reseed(derive_seed("start", seed))
+        return task.model(cfg)
 
 
 def _build_on(device: torch.device, task: Task, cfg: Any, setup: Setup) -> TrainedModel:

@@ -1,6 +1,7 @@
 """Reproducible randomness. Each use derives its seed from a label, so labels must never change."""
 
 import hashlib
+import random
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -78,3 +79,15 @@ class Randomness:
         """Seed all generators. Call this only while they are borrowed."""
         for generator in self._generators:
             generator.manual_seed(seed)
+
+
+@contextmanager
+def undisturbed(randomness: Randomness) -> Iterator[None]:
+    """Restore the generators of torch, NumPy and Python, from which a user's data may draw."""
+    python, numpy = random.getstate(), np.random.get_state()
+    try:
+        with randomness.borrowed():
+            yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)

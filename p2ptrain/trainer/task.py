@@ -55,6 +55,14 @@ class OtherVersionError(ManifestError):
     """The task here is not in the swarm's version."""
 
 
+class OtherCodeError(ManifestError):
+    """The task's source files here are not the founder's."""
+
+
+class OtherDataError(ManifestError):
+    """The task's data here is not the founder's."""
+
+
 def added_setting[T](default: T) -> T:
     """Declare a config field that is left out of checkpoints' fingerprints while it has its default."""
     return field(default=default, metadata={"added": True})
@@ -79,7 +87,7 @@ class Task:
     Attributes:
         name: the task's name in manifests.
         version: peers train together only if their versions match.
-        model: `model(cfg)` builds the model. Parameters and persistent float buffers are float32.
+        model: `model(cfg)` builds the model. The parameters that it trains are float32.
         data: `data(cfg, split)` returns a map-style dataset for "train" or "test". The training data must be
             the same on every peer; each takes a part and holds some of it out. `Examples` in
             `trainer/data/loader.py` lists optional extras.
@@ -116,6 +124,7 @@ class Task:
             and what they predict. Its splits have the same examples. Only the task `table` can have one.
         supply: `supply(net, cfg, examples)` gives the training data what it needs of the model, which still
             has its first weights.
+        best_by: the metric whose highest value chooses a swarm's result, or with a leading `-` its lowest.
     """
 
     name: str
@@ -141,6 +150,7 @@ class Task:
     head: Callable[[Any], Head | None] | None = None
     alone: Callable[[Task, Any], tuple[Task, Any, Any]] | None = None
     supply: Callable[[nn.Module, Any, Any], None] | None = None
+    best_by: str = ""
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""
@@ -283,11 +293,15 @@ class TaskPackage(Struct, frozen=True):
     sha256: str
 
 
+def module_of(reference: str) -> str:
+    """Return the name of a task's module, without importing it."""
+    entry = None if ":" in reference or is_built_in(reference) else _installed().get(reference)
+    return (entry.value if entry else reference if ":" in reference else "p2ptrain").partition(":")[0].strip()
+
+
 def package_of(reference: str) -> TaskPackage:
     """Find the package of a task that has already been loaded."""
-    is_installed = ":" not in reference and not is_built_in(reference)
-    name = _installed()[reference].value if is_installed else reference if ":" in reference else "p2ptrain"
-    top = name.partition(":")[0].partition(".")[0]
+    top = module_of(reference).partition(".")[0]
     module = sys.modules.get(top)
     folders = [Path(folder) for folder in getattr(module, "__path__", ())]
     file = getattr(module, "__file__", None)

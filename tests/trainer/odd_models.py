@@ -8,11 +8,11 @@ import torch
 from torch import nn
 
 WIDTH = 6
-DTYPES = [
-    getattr(torch, name)
-    for name in "bool uint8 int8 int16 int32 int64 uint16 uint32 uint64 float16 bfloat16 float32 float64 "
-    "float8_e4m3fn float8_e5m2 float8_e4m3fnuz complex64 complex128".split()
-]
+_NAMES = (
+    "bool uint8 int8 int16 int32 int64 uint16 uint32 uint64 float16 bfloat16 float32 float64 "
+    "float8_e4m3fn float8_e5m2 float8_e4m3fnuz complex64 complex128"
+)
+DTYPES = [getattr(torch, name) for name in _NAMES.split()]
 
 
 def real(tensor):

@@ -16,6 +16,7 @@ from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.trainer.check.report import check
 from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.export_files import WITHOUT_FROZEN
 from p2ptrain.trainer.loop import result as loop_result
 from p2ptrain.trainer.loop.first_weights import description, match_swarm
 from p2ptrain.trainer.loop.user_loop import UserLoop, UserLoopTrainer, parts_of_loop
@@ -319,7 +320,7 @@ def test_a_scripts_model_is_whole_after_joining_resuming_and_exporting(tmp_path,
     assert is_same(member.net, net)
     assert member.final() == founder.final()
 
-    assert loop_result.LoopResult(founder.setup).save(tmp_path / "export.safetensors") == ""
+    assert loop_result.LoopResult(founder.setup).save(tmp_path / "export.safetensors") != WITHOUT_FROZEN
     load_weights(exported := odd_model(seed), tmp_path / "export.safetensors")
     assert is_same(exported, net)
     assert is_same(Script(odd_model(seed), tmp_path / "founder", swarm).net, net)

@@ -13,7 +13,7 @@ from p2ptrain.cli.common.output import confirm, say, warn
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.display import scores
-from p2ptrain.display.formatting import percent
+from p2ptrain.display.formatting import number, percent
 from p2ptrain.display.progress import quality
 from p2ptrain.home import consent
 from p2ptrain.home.home import Home
@@ -22,6 +22,7 @@ from p2ptrain.operations.results.exporting import (
     at_stage,
     check_folder,
     outdated_files,
+    recorded_test,
     samples_at,
     save_with_card,
     weights_to_export,
@@ -145,8 +146,9 @@ def export(
         with waiting("evaluating on the test data"):
             measured = result.measure(is_brief=True)
     except P2PTrainError as error:
-        reason = error.message
-        say(f"the weights could not be evaluated: {reason}")
+        if last or snapshot or (measured := recorded_test(folder)) is None:
+            reason = error.message
+            say(f"the weights could not be evaluated: {reason}")
     if measured is not None:
         say(f"evaluated on {measured.examples:,} test examples")
     if personal is not False and (words := learn_held_out(folder, result)):
@@ -168,6 +170,8 @@ def export(
                 weights=history["weights"],
             )
         )
+    if result.task.export is None and (note := result.note):
+        warn(note)
     click.echo(f"{path if form else out}: step {result.step:,}, test {_figure(result, measured)}")
     for caveat in measured.caveats if measured else ():
         warn(caveat)
@@ -178,5 +182,7 @@ def _figure(result: TrainedModel, measured: Evaluation | None) -> str:
         return scores.on_chats(measured.loss, measured.answers)
     if measured and measured.bits_per_byte is not None:
         return f"{quality(measured.loss, None, is_text=True)}, {measured.bits_per_byte:.3f} bits per byte"
+    if measured and measured.metrics and measured.accuracy is None:
+        return f"loss {number(measured.loss)}, {scores.own_metrics(measured.metrics)}"
     accuracy = percent(measured.accuracy) if measured else "not measured"
     return f"accuracy {accuracy}{personal_suffix(result.is_personal)}"

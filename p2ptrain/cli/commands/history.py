@@ -16,28 +16,35 @@ from p2ptrain.home.home import Home
 from p2ptrain.operations.home import find_swarm
 
 HISTORY_ROWS = 20
+OWN_COLUMNS_MAX = 3
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain history\n  p2ptrain history --csv | head")
 @click.argument("swarm", required=False)
 @click.option("--csv", "as_csv", is_flag=True, help="Write all points as comma-separated values.")
+@click.option("--stage", type=click.IntRange(1), help="Show an earlier stage.")
 @json_option
 @pass_home
-def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) -> None:
+def history(
+    home: Home, swarm: str | None, as_csv: bool, json_file: str | None, stage: int | None = None
+) -> None:
     """Show the training history of SWARM (default: the one joined last): loss, traffic, peers, lineage."""
     from p2ptrain.home.history import read, read_turns
+    from p2ptrain.home.stages import PastStage
     from p2ptrain.trainer import data_record, scorecard_file
 
     folder = find_swarm(home, swarm)
-    points, turns = read(folder.path), read_turns(folder.path)
+    if stage not in (None, folder.stage()):
+        folder = PastStage(folder, stage)
+    points, turns = read(folder.checkpoint.parent), read_turns(folder.checkpoint.parent)
     if json_file is not None:
         write_json({"swarm": folder.swarm.hex(), "points": points, "turns": turns}, json_file)
     elif as_csv:
         writer = csv.writer(sys.stdout, lineterminator="\n")
-        names = list(dict.fromkeys(name for one in points for name in _metrics_of(one)))
+        names = list(dict.fromkeys(name for one in points for name in scores.metrics_in(one)))
         writer.writerow([*Point.__struct_fields__[:-1], *names])
         writer.writerows(
-            [*msgspec.structs.astuple(one)[:-1], *map(_metrics_of(one).get, names)] for one in points
+            [*msgspec.structs.astuple(one)[:-1], *map(scores.metrics_in(one).get, names)] for one in points
         )
     else:
         click.echo(format_history(points))
@@ -45,7 +52,7 @@ def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) 
             last = points[-1]
             data = "the script's held-out data" if folder.manifest().is_attached else "test data"
             click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on {data}")
-        if points and (metrics := _metrics_of(points[-1])):
+        if points and (metrics := scores.metrics_in(points[-1])):
             click.echo(f"on held-out data: {scores.own_metrics(metrics)}")
         card = scorecard_file.read(folder.checkpoint, points[-1].test_loss if points else None)
         for caveat in data_record.caveats(folder.checkpoint, card):
@@ -55,16 +62,14 @@ def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) 
             click.echo(f"\nlineage of the local weights\n{format_lineage(turns[-HISTORY_ROWS:])}")
 
 
-def _metrics_of(point: Point) -> dict[str, float]:
-    return msgspec.json.decode(point.metrics or "{}", type=dict[str, float])
-
-
 def format_history(points: list[Point]) -> str:
     """Format evenly spaced points as a table, always including the last.
 
     An evaluation is shown only once, because later rows have different weights.
     """
-    rows = [["TIME (UTC)", "STATE", "STEP", "TRAINING", "LOSS", "ACCURACY", "↑", "↓", "PEERS", "ROUNDS"]]
+    own = list(scores.metrics_in(points[-1]))[:OWN_COLUMNS_MAX] if points else []
+    figures = ["TRAINING", "LOSS", "ACCURACY", *(name.upper() for name in own)]
+    rows = [["TIME (UTC)", "STATE", "STEP", *figures, "↑", "↓", "PEERS", "ROUNDS"]]
     previous: int | None = None
     for point in evenly_spaced(points, HISTORY_ROWS):
         is_new = point.measured_step is None or point.measured_step != previous
@@ -77,13 +82,14 @@ def format_history(points: list[Point]) -> str:
                 number(point.train_loss),
                 number(point.loss) if is_new else "",
                 percent(point.accuracy) if is_new else "",
+                *(number(scores.metrics_in(point).get(name)) if is_new else "" for name in own),
                 human_bytes(point.bytes_sent),
                 human_bytes(point.bytes_received),
                 str(point.peers),
                 str(point.rounds),
             ]
         )
-    return table(rows, right="  rrrrrrrr")
+    return table(rows, right="  rrrrrrrr" + "r" * len(own))
 
 
 def format_lineage(turns: list[Turn]) -> str:

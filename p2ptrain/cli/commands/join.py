@@ -11,14 +11,17 @@ from p2ptrain.cli.common.joining import accept_welcome, request_membership
 from p2ptrain.cli.common.options import remembered_data_option, trust_option, yes_option
 from p2ptrain.cli.common.output import detail, say, verbose_option, warn
 from p2ptrain.control.api import Status
+from p2ptrain.home import experiments
 from p2ptrain.home.home import Home
-from p2ptrain.home.swarms import own_identity
+from p2ptrain.home.swarms import SwarmFolder, own_identity
 from p2ptrain.net.admission.invite import Invite
 from p2ptrain.net.admission.invite_link import Invitation
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.operations.data.files import resolve_data_path
 from p2ptrain.operations.home import daemon_status
+from p2ptrain.operations.plans.consent import agree
 from p2ptrain.operations.swarms.joining import current_membership, find_invitation, is_listed_id, what_follows
+from p2ptrain.operations.swarms.pinning import is_own
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.system.server_install import require_torch
 
@@ -32,6 +35,11 @@ from p2ptrain.system.server_install import require_torch
 @click.option("--start", "start_now", is_flag=True, help="Start training right away, in this terminal.")
 @click.option("-d", "--detach", is_flag=True, help="Start training right away, in the background.")
 @click.option("--no-start", is_flag=True, help="Only join; train later with `p2ptrain start`.")
+@click.option(
+    "--follow/--no-follow",
+    default=None,
+    help="Run an own task's later experiments unasked, with any settings, within your limits.",
+)
 @remembered_data_option
 @trust_option
 @verbose_option()
@@ -45,6 +53,7 @@ def join(
     no_start: bool,
     data: str | None,
     trusted: tuple[str, ...],
+    follow: bool | None = None,
 ) -> None:
     """Join a swarm, and train in the background.
 
@@ -66,7 +75,14 @@ def join(
     running = daemon_status(home) if starts or explicit else None
     if invitation is not None and not (yes or ask):
         confirm_without_terminal(invitation.invite, what_follows(running) if starts or explicit else "")
-    if starts and invitation and not path and _is_settled(home, invitation, running):
+    if invitation and follow is not None and (known := current_membership(home, invitation)):
+        _follow(known, on=follow)
+    if (
+        (starts or (explicit and running))
+        and invitation
+        and not path
+        and _is_settled(home, invitation, running)
+    ):
         return
     identity = own_identity(home)
     welcome, redeemed = request_membership(home, identity, invitation, ask=ask)
@@ -83,6 +99,8 @@ def join(
         here=start_now and not detach,
         yes=yes,
     )
+    if follow is not None:
+        _follow(folder, on=follow)
     if not explicit and (obstacle or not starts):
         say(f"next: {obstacle or '`p2ptrain start`'}")
         return
@@ -97,6 +115,17 @@ def join(
         status = daemon_status(home)
         if status is not None and status.node.state == "paused":
             warn(f"not training yet: {status.node.reason}; see `p2ptrain status`")
+
+
+def _follow(folder: SwarmFolder, *, on: bool) -> None:
+    if on and not is_own(folder.manifest()):
+        warn("--follow is for the experiments of an own task; this swarm's stages ask if they need more")
+    elif experiments.follows(folder) != on:
+        if not on:  # it has followed as far as this stage
+            agree(folder, folder.stage_manifest())
+        experiments.follow(folder, on=on)
+        if on:
+            say("this computer follows later experiments unasked; their settings may name files here")
 
 
 def _is_settled(home: Home, invitation: Invitation, running: Status | None) -> bool:

@@ -91,5 +91,7 @@ def _show_stage(home: Home, folder: SwarmFolder, rising: list[str], budget: int)
     warn(f"`{folder.title}` has moved on to stage {folder.stage()}, which needs more {', '.join(rising)}:")
     lines = plan_text.member_lines(manifest, config)
     warn("\n".join([*lines, f"  traffic      {plan_text.traffic(manifest, config, budget)}"]))
+    if manifest.experiment and not manifest.needs_files:
+        warn("  to agree to all later experiments, run your `join` command again with --follow")
     if settings := read_anew(folder):
         warn(f"  now reads    your files with {', '.join(settings)}")

@@ -41,7 +41,7 @@ from p2ptrain.operations.swarms.joining import (
     redeem_invitation,
     what_follows,
 )
-from p2ptrain.operations.tasks.loading import warn_if_missing
+from p2ptrain.operations.tasks.loading import allow_swarms_import, warn_if_missing
 from p2ptrain.protocol.errors import InviteError, UnreachableError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
@@ -258,6 +258,7 @@ def save_membership(
 
     folder = Swarms(home.swarms).add(welcome, new_seed(), furnish)
     replacing.refresh(home, folder)
+    allow_swarms_import(folder)
     damage.take_inventory(folder)
     manifest = folder.manifest()
     say(f"joined `{manifest.name}`: task {manifest.task}, strategy {manifest.strategy}")

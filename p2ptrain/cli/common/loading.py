@@ -55,7 +55,7 @@ def load_model(
             if learns_held_out and personal is not False and (words := learn_held_out(folder, result)):
                 warn(f"using a model {words}")
             return result
-        result = build_model(setup_of(home, folder, device))
+        result = build_model(setup_of(home, folder, device), must_run=True)
     else:
         allow_local_import(task)
         settings = parse_settings(task_set)

@@ -31,6 +31,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds, plural, short
 from p2ptrain.system import machine
 from p2ptrain.system.server_install import is_server_install
+from p2ptrain.trainer import source_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 
@@ -212,6 +213,9 @@ def task(manifest: Manifest, found: ProbeResult) -> Finding:
         wanted = f"the swarm trains version {manifest.task_version}"
         seen = f"{manifest.task} is installed in version {found.task_version}, {wanted}"
         return failure("task", seen, "install the package version that the swarm uses")
+    if manifest.experiment and (files := source_files.differing(manifest.experiment.code)):
+        seen = f"{manifest.task} has other code than the swarm's, in {files[0]}"
+        return failure("task", seen, "get the founder's code; a founder runs `p2ptrain swarm next`")
     return ok("task", f"{manifest.task}, version {found.task_version}")
 
 

@@ -212,6 +212,7 @@ class StatusReporter:
             codec=manifest.codec,
             issuer=self._parts.network.manager.admission is not None,
             certificate_expires=membership.member.expires.isoformat(),
+            best_by=manifest.best_by,
         )
 
     def node(self, *, with_peers: bool = True) -> NodeView:

@@ -5,6 +5,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,6 +23,7 @@ from p2ptrain.protocol.manifest import Manifest, read_settings
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, Seconds
 from p2ptrain.strategies.pipeline import protocol as pipeline
+from p2ptrain.trainer import source_files
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.statements import Statement
 
@@ -205,8 +207,22 @@ class TrainerProcess:
                 retries = 0
             retry_s = backoff(retries, RETRY_FIRST_S, RETRY_MAX_S)
             self._feed(TrainerLost(reason, retry_s))
-            await asyncio.sleep(retry_s)
+            await self._wait_for_retry(retry_s)
             retries += 1
+
+    async def _wait_for_retry(self, retry_s: Seconds) -> None:
+        """Wait this long, or else until the founder's code is here, which takes no trainer to find out."""
+        experiment = self._setup.experiment
+        if experiment is None or not experiment.code or self.failure not in ("other_code", "no_task"):
+            return await asyncio.sleep(retry_s)
+        differing = partial(asyncio.to_thread, source_files.differing, experiment.code)
+        if self.failure == "no_task" and not await differing():  # it lacks a library
+            return await asyncio.sleep(retry_s)
+        for _ in range(round(RETRY_MAX_S / RETRY_FIRST_S)):
+            await asyncio.sleep(RETRY_FIRST_S)
+            if not await differing():
+                break
+        return None
 
     @property
     def is_loading(self) -> bool:

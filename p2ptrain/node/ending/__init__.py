@@ -4,6 +4,7 @@
     choice.py    picks one of these from the manifest:
     last.py      scripts, and personal and vertical models: the member's last weights
     best.py      the same data: the last weights, unless others are clearly better
+    by_metric.py the same for a task with `best_by`: the best weights by that metric
     common.py    different data: the weights that all members score best together
     apart.py     the same for tables, whose members also leave a summary in case they never meet
     solved/      from the members' summaries: a picture model's head, or the adapter of a chat model

@@ -2,6 +2,7 @@
 
 from p2ptrain.node.ending.apart import SummarisingEnding
 from p2ptrain.node.ending.best import BestEnding
+from p2ptrain.node.ending.by_metric import MetricEnding
 from p2ptrain.node.ending.common import CommonEnding
 from p2ptrain.node.ending.contract import Ending, Parts
 from p2ptrain.node.ending.last import LastEnding
@@ -19,6 +20,8 @@ def ending_for(parts: Parts) -> Ending:
     # A script owns its weights, and a personal model or a set of columns is not what is offered.
     if manifest.is_attached or manifest.by_columns or parts.tested_on is not Split.TEST:
         return LastEnding(parts)
+    if manifest.best_by:
+        return MetricEnding(parts)
     if manifest.summarises_rows:
         return SummarisingEnding(parts)
     return CommonEnding(parts) if manifest.learns_from_all else BestEnding(parts)

@@ -9,7 +9,7 @@ from p2ptrain.coordination.different_data import meeting
 from p2ptrain.coordination.different_data.keeping_step import late_warning
 from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.coordination.figures import Figure
-from p2ptrain.coordination.result import Last, Result
+from p2ptrain.coordination.result import Last, Result, Tested
 from p2ptrain.node.ending.contract import Ending, Parts
 from p2ptrain.node.lifecycle import TEST_TAG, State
 from p2ptrain.protocol.effects import Effect, Evaluate, Finish, Note
@@ -113,7 +113,8 @@ class LastEnding(Ending):
         self._run.lifetime.must_test = False
         if not isinstance(event, Evaluated):
             return []
-        self._change(test=figure_of(event))
+        tested = Tested(event.errors[0], event.examples, event.metrics[0] if event.metrics else {})
+        self._change(test=figure_of(event), tested=tested)
         self._tested = event
         return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]
 

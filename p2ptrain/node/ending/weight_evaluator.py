@@ -28,6 +28,7 @@ class WeightEvaluator:
     """Remembers what it has measured. `go_on` is called when a request has ended, and on the timer `TAG`.
 
     figures: of the weights that have been weighed.
+    metrics: the task's own.
     errors: the standard error of their loss.
     differences: that of the difference from the loss of the weights beside which they were weighed, or NaN.
     """
@@ -42,6 +43,7 @@ class WeightEvaluator:
 
     def clear(self) -> None:
         self.figures: dict[Ref, Figure] = {}
+        self.metrics: dict[Ref, dict[str, float]] = {}
         self.errors: dict[Ref, float] = {}
         self.differences: dict[Ref, float] = {}
         self.downloaded: list[BlobId] = []
@@ -108,5 +110,6 @@ class WeightEvaluator:
             self.figures[ref] = UNUSABLE
             return
         self.figures[ref] = figure_of(event, -1)
+        self.metrics[ref] = event.metrics[-1] if event.metrics else {}
         self.errors[ref] = event.errors[-1]
         self.differences[ref] = event.differences[1] if len(event.differences) > 1 else math.nan

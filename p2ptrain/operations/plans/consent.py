@@ -1,8 +1,10 @@
 """A member trains only in a stage that costs and reads no more than it has agreed to.
 
-The file `agreed` has the last manifest that the user accepted. Without it, that is the swarm's first.
+The file `agreed` has the last manifest that the user accepted. Without it, that is the swarm's first. A
+member that follows has agreed to all experiments of an own task, unless they read its own files.
 """
 
+from p2ptrain.home import experiments
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.planning import stage
@@ -13,7 +15,9 @@ def unagreed(folder: SwarmFolder) -> list[str]:
     """Return the costs that have risen since the user last agreed."""
     if folder.stage() == 1 or folder.root() is not None:
         return []
-    current = folder.stage_manifest()
+    current, manifest = folder.stage_manifest(), folder.manifest()
+    if manifest.experiment and experiments.follows(folder) and not manifest.needs_files:
+        return []
     agreed = _agreed(folder)
     return [] if agreed == current else stage.rising(read_manifest(agreed), read_manifest(current))
 

@@ -50,7 +50,7 @@ class Chosen(NamedTuple):
 
 def local_model(home: Home, folder: SwarmFolder, device: str, *, saves: bool = True) -> TrainedModel:
     """Load the result as this computer has it. With `saves`, a running daemon first writes a checkpoint."""
-    model = build_model(setup_of(home, folder, device))
+    model = build_model(setup_of(home, folder, device), must_run=True)
     if saves:
         save_now(home, folder)
     if not (words := _load(model, folder, compares=False)).startswith(LAST):

@@ -59,7 +59,7 @@ def at_stage(folder: SwarmFolder, stage: int | None) -> tuple[SwarmFolder, dict[
     from p2ptrain.home.stages import PastStage
 
     stage, history = stage or folder.stage(), {}
-    for earlier in range(1, min(stage, folder.stage())):
+    for earlier in range(1, 0 if folder.manifest().experiment else min(stage, folder.stage())):
         history[f"data of stage {earlier}"] = "not known on this computer"
         with suppress(ConfigError):
             settings = PastStage(folder, earlier).manifest().task_config
@@ -67,6 +67,20 @@ def at_stage(folder: SwarmFolder, stage: int | None) -> tuple[SwarmFolder, dict[
             licence = settings.get("data_licence")
             history[f"data of stage {earlier}"] = f"{source}, licence {licence or 'not stated'}"
     return folder if stage == folder.stage() else PastStage(folder, stage), history
+
+
+def recorded_test(folder: SwarmFolder) -> Evaluation | None:
+    """Return what the trainer has measured on the result of an own task, whose code may be gone."""
+    from p2ptrain.home import result
+    from p2ptrain.trainer.result import Evaluation
+
+    record = stored.result if (stored := result.read(folder)) else None
+    if not (record and record.is_final and record.test and record.tested and folder.manifest().experiment):
+        return None
+    test, tested = record.test, record.tested
+    return Evaluation(
+        test.loss, tested.error, test.accuracy, None, tested.examples, 0.0, metrics=tested.metrics
+    )
 
 
 def samples_at(folder: SwarmFolder, step: int) -> int | None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from p2ptrain import __version__
 from p2ptrain.display.formatting import human_seconds, number, percent
 from p2ptrain.display.progress import TEXT_TASKS
+from p2ptrain.display.scores import own_metrics
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.admission.swarm_state import Profile
@@ -143,6 +144,7 @@ class Card:
             )
             name = "token accuracy" if manifest.task in TEXT_TASKS else "accuracy"
             facts[name] = None if measured.accuracy is None else percent(measured.accuracy)
+            facts["the task's own metrics"] = own_metrics(measured.metrics)
             for at, caveat in enumerate(measured.caveats, 1):
                 facts[f"caveat {at}" if measured.caveats[1:] else "caveat"] = caveat
         return facts | self.history

@@ -11,8 +11,9 @@ from p2ptrain.operations import frontend
 from p2ptrain.operations.data.search import search_in
 from p2ptrain.operations.frontend import waiting, warn
 from p2ptrain.operations.home import connect, daemon_status
-from p2ptrain.operations.tasks.loading import allow_local_import, load_torch
+from p2ptrain.operations.tasks.loading import allow_swarms_import, load_torch
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.trainer import source_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import Setup
 
@@ -40,12 +41,15 @@ def attached_result(home: Home, folder: SwarmFolder) -> LoopResult:
     return LoopResult(setup_of(home, folder, "cpu"))
 
 
-def build_model(setup: Setup) -> TrainedModel:
+def build_model(setup: Setup, *, must_run: bool = False) -> TrainedModel:
+    """Unless it `must_run`, the model of an own task that has changed since is built without that task."""
     load_torch()
-    from p2ptrain.trainer.result import build
+    from p2ptrain.trainer.result import build, build_as_trained
 
+    if must_run and setup.experiment and source_files.differing(setup.experiment.code):
+        warn("the task's code has changed since this run, and may give other results with its weights")
     with waiting("building the model"):
-        return build(setup)
+        return build(setup) if must_run or not setup.checkpoint_folder else build_as_trained(setup)
 
 
 def has_checkpoint(folder: SwarmFolder) -> bool:
@@ -66,7 +70,9 @@ def load_last(result: TrainedModel, folder: SwarmFolder) -> None:
     from p2ptrain.node.strategies import is_personal
 
     result.is_personal = is_personal(folder.manifest())
-    if result.setup.task_config.get("start") and not has_checkpoint(folder):
+    experiment = result.setup.experiment
+    has_start = experiment.start if experiment else result.setup.task_config.get("start")
+    if has_start and result.cfg is not None and not has_checkpoint(folder):
         result.step = 0  # a new stage begins with trained weights
     else:
         result.load_checkpoint(folder.checkpoint)
@@ -117,6 +123,6 @@ def setup_of(home: Home, folder: SwarmFolder, device: str) -> Setup:
         folders.set_user_data(path)
         if Path(path).exists():
             search_in(home, path)
-    allow_local_import(manifest.task)
+    allow_swarms_import(folder)
     config = load_config(home.config)
     return replace(trainer_setup(manifest, config, folder), device=device)

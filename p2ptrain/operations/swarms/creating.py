@@ -1,12 +1,10 @@
 """Creates a swarm, or recognises the one that the same wishes have created before."""
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import count
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.home import damage
@@ -15,19 +13,19 @@ from p2ptrain.home.swarms import OwnData, SwarmFolder, Swarms, new_seed
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.strategies import node_setup
 from p2ptrain.operations.data import data_stamp
+from p2ptrain.operations.home import settings_or_defaults
 from p2ptrain.operations.plans import plan_text
 from p2ptrain.operations.plans.planner import with_safe_momentum
 from p2ptrain.operations.privacy import replacing
+from p2ptrain.operations.swarms import pinning
 from p2ptrain.operations.swarms.manifests import with_steps
-from p2ptrain.operations.tasks.loading import load_torch, short_name
+from p2ptrain.operations.tasks.loading import allow_swarms_import, load_torch, short_name
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.system import durable, full_disk
 from p2ptrain.trainer import image_recipe, swarm_files
 from p2ptrain.trainer.data import folders, mix
-from p2ptrain.trainer.task import find, is_built_in, is_file_task
-
-VERSION_CHARS_MAX = 100
+from p2ptrain.trainer.task import find, is_file_task
 
 
 def is_meant(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
@@ -65,6 +63,7 @@ def adopt(home: Home, draft: SwarmFolder) -> SwarmFolder:
     """Make a draft one of the home's swarms. That is the last write, so a repeated command does the rest."""
     plan_text.set_budget(home, plan_text.budget_for(home, draft.manifest()))
     damage.take_inventory(draft)
+    allow_swarms_import(draft)
     return Swarms(home.swarms).take_in(draft)
 
 
@@ -96,7 +95,9 @@ def draft_swarm(
             replacing.begin(home, manifest, files)
             derive = _with_pipeline_settings if manifest.strategy == "pipeline" else _with_derived_settings
             manifest = with_safe_momentum(with_steps(derive(manifest, own, plan), epochs))
-            manifest = _pinned(manifest)
+            if pinning.is_own(manifest):
+                folders.use(own.path, settings_or_defaults(home).training.data)
+                manifest = pinning.pinned(manifest)
         finally:
             swarm_files.use("")
         replacing.end_if_shared(manifest, files)
@@ -113,29 +114,6 @@ def draft_swarm(
         folder.save_own_data(own)
         data_stamp.save(folder)
     return folder
-
-
-def _pinned(manifest: Manifest) -> Manifest:
-    """Sign the version and every setting of a researcher's task, whose file is soon edited again."""
-    if manifest.is_attached or is_built_in(manifest.task):
-        return manifest
-    task = find(manifest.task, manifest.format)
-    if not (isinstance(task.version, str) and 0 < len(task.version) <= VERSION_CHARS_MAX):
-        raise ConfigError("the task's version is no short text", 'use one such as "2"')
-    cfg, fields = (
-        task.configure(manifest.task_config),
-        getattr(msgspec.inspect.type_info(task.config), "fields", ()),
-    )
-    resolved = {one.name: getattr(cfg, one.name) for one in fields}
-    # JSON has no infinity, so each member's code keeps such a default.
-    plain = {
-        name: one
-        for name, one in resolved.items()
-        if isinstance(one, bool | int | str) or (isinstance(one, float) and math.isfinite(one))
-    }
-    return replace(
-        manifest, task_version=task.version, task_config=manifest.task_config | plain, pins_version=True
-    )
 
 
 def _refuse_if_it_cannot_pool(manifest: Manifest) -> None:

@@ -144,7 +144,7 @@ def check_can_advance(folder: SwarmFolder) -> None:
     manifest = folder.manifest()
     if manifest.task != "text" or manifest.strategy not in ("gossip", "diloco"):
         raise ConfigError(
-            "stages need the task `text`, and the strategy `gossip` or `diloco`",
+            "stages need your own task, or the task `text` with the strategy `gossip` or `diloco`",
             "export the model, and create a swarm with `--set model=FOLDER`",
         )
     check_room(folder)

@@ -3,14 +3,40 @@
 import importlib.util
 import os
 import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 from p2ptrain.operations.frontend import waiting, warn
+
+if TYPE_CHECKING:
+    from p2ptrain.home.swarms import SwarmFolder
 
 
 def allow_local_import(reference: str) -> None:
     """Make `package.module:attribute` importable from the working directory, as `python -m` does."""
     if ":" in reference and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
+
+
+def allow_swarms_import(folder: SwarmFolder, *, enters: bool = False) -> None:
+    """Make a swarm's task importable, from the working directory or else from where it was found before.
+
+    With `enters`, that folder becomes the working directory, for the trainer and for the task's own files.
+    """
+    from p2ptrain.home import experiments
+    from p2ptrain.trainer.source_files import root_of
+
+    manifest = folder.manifest()
+    if ":" not in manifest.task or manifest.is_attached:
+        return
+    allow_local_import(manifest.task)
+    root = root_of(manifest.task.partition(":")[0].partition(".")[0])
+    if root == Path.cwd():
+        experiments.note_code_folder(folder, root)
+    elif (noted := experiments.code_folder(folder)) is not None and root in (None, noted):
+        sys.path += [str(noted)] * (root is None)
+        if enters:
+            os.chdir(noted)
 
 
 def short_name(reference: str) -> str:

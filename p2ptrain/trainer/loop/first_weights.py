@@ -12,6 +12,7 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.experiment import with_start
 from p2ptrain.trainer.loop.layout import read_layout
 from p2ptrain.trainer.loop.user_loop import UserLoop, logger
 from p2ptrain.trainer.loop.vector import ScriptVector
@@ -62,7 +63,7 @@ def match_swarm(
         ConfigError: no member sends the weights.
     """
     if not setup.task.startswith(attach.TASK):
-        return _match_task(loop, setup, resumes=resumes)._replace(keeps_start=resumes)
+        return _match_task(loop, setup, ask, resumes=resumes)._replace(keeps_start=resumes)
     swarm, store = setup.task_config, SwarmFileStore(Path(setup.file_folder), ask)
     start = loop.start or attach.start_of(swarm)
     holds_frozen = start == START_SEED or setup.holds_frozen
@@ -179,10 +180,12 @@ def _reshaped(loop: UserLoop, first: dict[str, Tensor], *, with_frozen: bool) ->
     return loop._replace(vector=vector)
 
 
-def _match_task(loop: UserLoop, setup: Setup, *, resumes: bool) -> UserLoop:
+def _match_task(
+    loop: UserLoop, setup: Setup, ask: Callable[[FileRequest], None] | None, *, resumes: bool
+) -> UserLoop:
     """Initialise the model as the swarm's task does."""
     swarm_files.use(setup.file_folder)
-    task = find(setup.task, setup.format)
+    task = with_start(find(setup.task, setup.format), setup, SwarmFileStore(Path(setup.file_folder), ask))
     cfg = task.configure(setup.task_config)
     loop = _rebuild_vector(loop, with_frozen=setup.holds_frozen)
 

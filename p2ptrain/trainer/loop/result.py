@@ -52,11 +52,8 @@ def describe(loop: UserLoop, setup: Setup) -> None:
         form, stored = export_files.STATE_DICT, {}
     if {id(one) for one in loop.net.parameters() if one.requires_grad} - set(map(id, stored.values())):
         form = export_files.STATE_DICT  # the library's format would lose trained parameters
-    called = {id(one): name for name, one in [*loop.net.named_parameters(), *loop.net.named_buffers()]}
-    names = {
-        kind: {key: called[id(one)] for key, one in state.items() if id(one) in called}
-        for kind, state in ((form, stored), (export_files.STATE_DICT, loop.net.state_dict(keep_vars=True)))
-    }
+    states = {form: stored, export_files.STATE_DICT: loop.net.state_dict(keep_vars=True)}
+    names = {kind: export_files.stored_names(loop.net, state) for kind, state in states.items()}
     shapes = {name: (str(one.dtype)[len("torch.") :], list(one.shape)) for name, one in vector.frozen.items()}
     talks = (
         form != export_files.STATE_DICT
@@ -161,14 +158,10 @@ class LoopResult:
             self.rebuild()[0].merge_and_unload().save_pretrained(folder)
             older_libraries.add_settings(folder)
             return ""
-        tensors, names = self._tensors(), self.layout.names[form]
-        found = {key: tensors[name] for key, name in names.items() if name in tensors}
-        note = export_files.WITHOUT_FROZEN if len(found) < len(names) else ""
-        if form == export_files.STATE_DICT:  # training may have added buffers, or untied them
-            known = set(names.values()) - set(names)
-            found |= {name: one for name, one in tensors.items() if name not in known}
+        names = self.layout.names[form]
+        found = export_files.named_state(names, self._tensors(), form)
         export_files.write_weights(found, folder, form)
-        return note
+        return export_files.note_on(found) if names.keys() <= found.keys() else export_files.WITHOUT_FROZEN
 
     def rebuild(self) -> tuple[Any, Any]:
         """Return the library model and its tokeniser, if any. Adapters need a named base model."""

@@ -5,15 +5,12 @@ import hashlib
 import inspect
 import logging
 import math
-import random
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import msgspec
-import numpy as np
 import torch
 from torch import Tensor, nn, optim
 from torch.nn.functional import cross_entropy
@@ -29,7 +26,7 @@ from p2ptrain.trainer.loop.schedules import PREFIX as SCHEDULE
 from p2ptrain.trainer.loop.schedules import Schedules
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import Randomness, derive_seed
+from p2ptrain.trainer.seeds import Randomness, derive_seed, undisturbed
 from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.auxiliary_heads import strip_prefix
@@ -158,18 +155,6 @@ class UserLoop(NamedTuple):
     start: str | None = None
     sample: Callable[[nn.Module, str], Any] | None = None
     tokenizer: Any = None
-
-
-@contextmanager
-def undisturbed(randomness: Randomness) -> Iterator[None]:
-    """Restore the generators of torch, NumPy and Python, from which a script's data may draw."""
-    python, numpy = random.getstate(), np.random.get_state()
-    try:
-        with randomness.borrowed():
-            yield
-    finally:
-        random.setstate(python)
-        np.random.set_state(numpy)
 
 
 class UserLoopTrainer:

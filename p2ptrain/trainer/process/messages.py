@@ -32,6 +32,7 @@ from p2ptrain.protocol.effects import (
     Train,
 )
 from p2ptrain.protocol.errors import LocalProtocolError
+from p2ptrain.protocol.experiment import Experiment
 from p2ptrain.protocol.inputs import (
     Adopted,
     Checked,
@@ -102,7 +103,7 @@ class PartitionPlan(Struct, frozen=True, kw_only=True):
 class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The trainer's startup parameters.
 
-    task, task_version, pins_version, task_config, codec, format: as in the manifest.
+    task, task_version, pins_version, experiment, task_config, codec, format: as in the manifest.
     steps: the length of the learning rate's schedule.
     columns: partition the data by columns instead of rows.
     answers: with `columns`, whether `all` peers have the labels or only the first `one`.
@@ -152,6 +153,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     divides_data: bool = False
     task_version: str = "1"
     pins_version: bool = False
+    experiment: Experiment | None = None
 
     @property
     def holds_frozen(self) -> bool:

@@ -2,7 +2,7 @@
 
 import gc
 
-from p2ptrain.trainer.task import MissingTaskError, OtherVersionError
+from p2ptrain.trainer.task import MissingTaskError, OtherCodeError, OtherDataError, OtherVersionError
 
 if __name__ == "__main__":  # garbage collection during torch's import takes a third of the startup time
     gc.set_threshold(100_000)
@@ -424,7 +424,13 @@ def _refused(error: P2PTrainError) -> messages.Crashed:
         return messages.Crashed(error.message, error.hint, is_final=True, code="gpu_fault")
     if isinstance(error, MemoryLimitError) or (isinstance(cause, Exception) and is_out_of_memory(cause)):
         return messages.Crashed(error.message, error.hint, lacks_memory=True, code="no_memory")
-    codes = {MissingDeviceError: "no_device", MissingTaskError: "no_task", OtherVersionError: "other_task"}
+    codes = {
+        MissingDeviceError: "no_device",
+        MissingTaskError: "no_task",
+        OtherVersionError: "other_task",
+        OtherCodeError: "other_code",
+        OtherDataError: "other_data",
+    }
     return messages.Crashed(error.message, error.hint, code=codes.get(type(error), "crashed"))
 
 

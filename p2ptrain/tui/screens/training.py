@@ -9,7 +9,6 @@ from textual.containers import Container, Vertical
 
 from p2ptrain.control.api import Account, Point
 from p2ptrain.display import curve, roster, run_summary
-from p2ptrain.display.progress import progress_of
 from p2ptrain.tui.connection import ViewModel
 from p2ptrain.tui.screens.base import BaseScreen
 from p2ptrain.tui.theme import DIM
@@ -18,13 +17,12 @@ from p2ptrain.tui.views.common import fit, recent_events
 from p2ptrain.tui.views.computer import computer, computer_title, rules
 from p2ptrain.tui.views.peers import leaderboard
 from p2ptrain.tui.views.training import (
-    ACCURACY,
-    METRICS,
     TRAINING,
     WINDOWS,
     ChartMetric,
     default_metric,
     lineage,
+    metrics_of,
     milestones,
     progress,
     run_details,
@@ -42,7 +40,7 @@ class TrainingScreen(BaseScreen):
     NAME = "training"
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("t", "window", "Time", tooltip="Change the time range"),
-        Binding("l", "metric", "Metric", tooltip="Loss, accuracy or training loss"),
+        Binding("l", "metric", "Metric", tooltip="Loss, other metrics or training loss"),
     ]
 
     def __init__(self, alone: list[Point]) -> None:
@@ -95,7 +93,7 @@ class TrainingScreen(BaseScreen):
         return list(WINDOWS.values())[self._window]
 
     def _shown(self, model: ViewModel) -> ChartMetric:
-        metrics = [one for one in METRICS if one is not ACCURACY or not progress_of(model.status).is_text]
+        metrics = metrics_of(model)
         return metrics[(metrics.index(default_metric(model)) + self._metric) % len(metrics)]
 
 

@@ -15,6 +15,7 @@ from p2ptrain.tui.views.common import count, fit, labelled, lines, safe_text, tr
 
 BAR_WIDTH = 16
 HOT_C = 85.0
+OWN_METRICS_MAX = 3
 
 VERDICTS = {"allows": ("✔", GOOD), "lowers": ("▲", WARN), "pauses": ("‖", WARN), "unknown": ("·", DIM)}
 STATES = {
@@ -173,6 +174,9 @@ def headline(model: ViewModel, width: int) -> Text:
             (1, shown),
             (2, _named(f"{on}{second[0]}", second[1], style)),
         ]
+        first = status.swarm.best_by.removeprefix("-")
+        own = sorted(node.metrics.items(), key=lambda named: named[0] != first)[:OWN_METRICS_MAX]
+        pieces += [(2 + 4 * at, _named(name, number(value), style)) for at, (name, value) in enumerate(own)]
     servers = sum(peer.connected and not peer.trains for peer in node.peers)
     pieces += [
         (2, _named("peers", str(connected - servers))),

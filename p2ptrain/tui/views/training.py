@@ -13,6 +13,7 @@ from p2ptrain.display import roster, scores
 from p2ptrain.display.formatting import milestone, number, percent, percentages
 from p2ptrain.display.progress import ago, is_old, measured, progress_of, quality, sample_age, sentence
 from p2ptrain.display.run_summary import Notice, adoption
+from p2ptrain.display.scores import metrics_in
 from p2ptrain.tui.connection import ViewModel
 from p2ptrain.tui.theme import ALONE, DIM, FAINT, GOOD, OTHER, SHADE, WARN
 from p2ptrain.tui.views import run as views_run
@@ -191,18 +192,33 @@ def _turns(same: list[Turn], model: ViewModel) -> tuple[Text, Text]:
 
 
 class ChartMetric(NamedTuple):
-    """A field of `Point` that can be plotted."""
+    """A field of `Point` that can be plotted, or one of the task's own metrics if `field` is `metrics`."""
 
     field: str
     title: str
     format: Callable[[float], str]
-    higher_is_better: bool = False
+    higher_is_better: bool | None = False
+
+    def of(self, point: Point) -> float | None:
+        value: float | None = (
+            metrics_in(point).get(self.title) if self.field == "metrics" else getattr(point, self.field)
+        )
+        return value
 
 
 ACCURACY = ChartMetric("accuracy", "accuracy", lambda y: f"{100 * y:.4g} %", higher_is_better=True)
 LOSS = ChartMetric("loss", "loss", number)
 TRAINING = ChartMetric("train_loss", "training loss", number)
-METRICS = (LOSS, ACCURACY, TRAINING)
+
+
+def metrics_of(model: ViewModel) -> list[ChartMetric]:
+    """Return all that can be plotted. Only `best_by` tells whether more of an own metric is better."""
+    status = model.status
+    best_by = status.swarm.best_by
+    better = {best_by.removeprefix("-"): not best_by.startswith("-")}
+    own = [ChartMetric("metrics", name, number, better.get(name)) for name in status.node.metrics]
+    has_accuracy = not progress_of(status).is_text and (status.node.accuracy is not None or not own)
+    return [LOSS, *own, *[ACCURACY] * has_accuracy, TRAINING]
 
 
 def default_metric(model: ViewModel) -> ChartMetric:
@@ -246,11 +262,11 @@ def _is_by_minute(model: ViewModel, metric: ChartMetric) -> bool:
 
 def series(points: list[Point], metric: ChartMetric) -> list[tuple[float, float]]:
     """Return (step, value) for each measurement. Points repeat the last one until there is another."""
-    known = [point for point in points if getattr(point, metric.field) is not None]
+    known = [point for point in points if metric.of(point) is not None]
     # An accuracy can be measured twice, and only a new loss tells that from a repeat.
     runs = groupby(known, lambda one: one.train_loss if metric is TRAINING else (one.loss, one.accuracy))
     first = (next(run) for _, run in runs)
-    return sorted({(float(_step(point, metric)), getattr(point, metric.field)) for point in first})
+    return sorted({(float(_step(point, metric)), metric.of(point) or 0.0) for point in first})
 
 
 def _step(point: Point, metric: ChartMetric) -> int:
@@ -261,7 +277,7 @@ def _step(point: Point, metric: ChartMetric) -> int:
 def trend(model: ViewModel, width: int, metric: ChartMetric | None = None) -> Text:
     """Show the current and best values. A change over a few minutes would be mostly noise."""
     metric = metric or default_metric(model)
-    known = [value for point in model.points if (value := getattr(point, metric.field)) is not None]
+    known = [value for point in model.points if (value := metric.of(point)) is not None]
     if not known:
         return Text(metric.title)
     time = None if metric is TRAINING else measured(progress_of(model.status))
@@ -269,6 +285,8 @@ def trend(model: ViewModel, width: int, metric: ChartMetric | None = None) -> Te
     now = Text.assemble(f"{metric.title} ", (_exact(known[-1], metric), style))
     now.append(f" ({age})" if (age := ago(time, model.time)) else "", DIM)
     now.append(" by minute" if _is_by_minute(model, metric) else "", DIM)
+    if metric.higher_is_better is None:
+        return fit([(0, now)], width)
     best = max(known) if metric.higher_is_better else min(known)
     return fit([(0, now), (1, Text(f"best {_exact(best, metric)}", DIM))], width, "  ")
 

@@ -13,6 +13,7 @@ from click.core import ParameterSource
 from msgspec.structs import asdict, replace
 
 from p2ptrain.cli.commands.swarm.add import add
+from p2ptrain.cli.commands.swarm.compare import compare
 from p2ptrain.cli.commands.swarm.finish import finish
 from p2ptrain.cli.commands.swarm.next_stage import next_stage
 from p2ptrain.cli.commands.swarm.snapshots import restore, snapshots
@@ -73,7 +74,9 @@ CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec", "about")
 _TEXTS = ("name", "about")
 
 
-@click.group(commands=[succession, owner, vote, finish, next_stage, add, snapshots, restore, summaries])
+@click.group(
+    commands=[succession, owner, vote, finish, next_stage, compare, add, snapshots, restore, summaries]
+)
 def swarm() -> None:
     """Manage swarms and their members."""
 
@@ -284,6 +287,10 @@ def list_(home: Home, json_file: str | None) -> None:
 def show(home: Home, name: str | None, json_file: str | None) -> None:
     """Show a swarm's settings and your membership."""
     details = _details(find_swarm(home, name))
+    if (experiment := details["experiment"]) is not None and json_file is None:
+        details["experiment"] = (
+            f"{experiment.name or 'unnamed'}, with the code in {', '.join(experiment.code)}"
+        )
     lines = [f"{key:<16} {clean(str(value), LINE_CHARS_MAX)}" for key, value in details.items()]
     print_result(details, "\n".join(lines), json_file)
 

@@ -42,7 +42,7 @@ from p2ptrain.operations.plans.consent import objection
 from p2ptrain.operations.plans.plan_text import AWAKE, AWAKE_IN_BRIEF
 from p2ptrain.operations.privacy import replacing
 from p2ptrain.operations.swarms import server_limits
-from p2ptrain.operations.tasks.loading import allow_local_import, warn_if_missing
+from p2ptrain.operations.tasks.loading import allow_local_import, allow_swarms_import, warn_if_missing
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.validation import Rate
 from p2ptrain.system.server_install import require_torch
@@ -98,6 +98,7 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
         finding = certificate(folder, identity.peer)
         if finding.repair:
             warn(f"{finding.seen}\n  fix: {finding.repair}")
+        allow_swarms_import(folder, enters=True)
         warn_if_missing(folder.manifest().task)
         if config.training.device != "cpu":
             warn_if_gpu_idles()
