@@ -61,13 +61,15 @@ def data(cfg, split):  # torch is seeded first, so every member draws the same p
     return TensorDataset((discs | squares) + 0.4 * torch.randn(count, 1, SIDE, SIDE), discs.float())
 
 
+def dice(found, masks):
+    return 2 * (found * masks).sum((1, 2, 3)) / (found + masks).sum((1, 2, 3))
+
+
 def loss(net, batch):
     pictures, masks = batch
     scores = net(pictures)
     losses = functional.binary_cross_entropy_with_logits(scores, masks, reduction="none").mean((1, 2, 3))
-    found = (scores > 0).float()
-    dice = 2 * (found * masks).sum((1, 2, 3)) / (found + masks).sum((1, 2, 3))
-    return losses, {"dice": dice}
+    return losses + 1 - dice(scores.sigmoid(), masks), {"dice": dice((scores > 0).float(), masks)}
 
 
 task = Task(

@@ -49,7 +49,7 @@ from p2ptrain.protocol.inputs import (
     TrainerReady,
 )
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.messages import CANNOT_TRAIN, NOT_BEGUN, Message, Offer
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
@@ -198,8 +198,10 @@ class Context:
         return report is None or not (report.finished or 0 < self.manifest.steps <= report.step)
 
     def _is_paused(self, peer: PeerId) -> bool:
-        entry = self.reports.of(peer)
-        return entry is not None and entry.report.message.paused
+        """Only a member with a trainer reports. Of one without, the status in its contact tells."""
+        entry, contact = self.reports.of(peer), self.membership.contact(peer)
+        state = contact.status.state if contact and contact.status else ""
+        return state in CANNOT_TRAIN or (entry.report.message.paused if entry else state in NOT_BEGUN)
 
     def trusts(self, peer: PeerId) -> bool:
         """Return whether a peer's reputation is currently good enough to use its messages."""

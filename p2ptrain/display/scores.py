@@ -69,7 +69,7 @@ def _on_all(score: Overall | None, *, is_text: bool, of_chats: bool = False) -> 
     )
 
 
-def result(view: ResultView, *, is_text: bool) -> str:
+def result(view: ResultView, *, is_text: bool, best_by: str = "") -> str:
     """Say which weights are the result, and what was measured on them."""
     if view.weights == "fetched":
         which = f"the swarm's {'result' if view.is_final else 'newer weights'} from {clean(view.source)}"
@@ -80,7 +80,9 @@ def result(view: ResultView, *, is_text: bool) -> str:
         which += ", on the fine-tuned model" if view.work else ""
     else:
         step = f" of step {view.step:,}" if view.step is not None and view.weights == "best" else ""
-        which = f"the {view.weights} weights{step}"
+        is_by_metric = best_by and view.is_final and view.weights == "best"
+        by = f" by {clean(best_by.removeprefix('-'))}" if is_by_metric else ""
+        which = f"the {view.weights} weights{by}{step}"
     if view.loss is None:
         return which
     if on_all := _on_all(view.overall, is_text=is_text):
@@ -98,7 +100,8 @@ def kept(status: Status, now: float) -> str:
     if view is None or view.weights == "last":
         return ""
     age = ago(view.time, now)
-    return result(view, is_text=progress_of(status).is_text) + (f" ({age})" if age else "")
+    words = result(view, is_text=progress_of(status).is_text, best_by=status.swarm.best_by)
+    return words + (f" ({age})" if age else "")
 
 
 def can_sample_result(status: Status) -> bool:

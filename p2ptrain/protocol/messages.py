@@ -218,8 +218,13 @@ class RefusedMember(Struct, frozen=True, array_like=True, gc=False):
     protocol: Natural
 
 
+CANNOT_TRAIN = ("unagreed", "no_task", "other_task", "other_code", "other_data")
+NOT_BEGUN = ("paused", "no_traffic", "disk_full", "no_device", "no_memory", "gpu_fault", "crashed")
+"""Nobody waits for a member in one of the first states, nor in the others if it has never reported."""
+
+
 class MemberStatus(Struct, frozen=True, array_like=True, gc=False):
-    """What a member says about itself, only for display. Fields may only be appended.
+    """What a member says about itself, mostly for display. Fields may only be appended.
 
     state: a code from the fixed list in `display/roster.py`, so that no path or program's name can leak.
     device: the model of its GPU, or `CPU`.

@@ -29,6 +29,7 @@ def history(
     home: Home, swarm: str | None, as_csv: bool, json_file: str | None, stage: int | None = None
 ) -> None:
     """Show the training history of SWARM (default: the one joined last): loss, traffic, peers, lineage."""
+    from p2ptrain.home import result
     from p2ptrain.home.history import read, read_turns
     from p2ptrain.home.stages import PastStage
     from p2ptrain.trainer import data_record, scorecard_file
@@ -51,7 +52,11 @@ def history(
         if points and points[-1].test_loss is not None:
             last = points[-1]
             data = "the script's held-out data" if folder.manifest().is_attached else "test data"
-            click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on {data}")
+            stored = result.read(folder)
+            own = scores.own_metrics(stored.result.tested.metrics) if stored and stored.result.tested else ""
+            accuracy = "" if own and last.test_accuracy is None else percent(last.test_accuracy)
+            figures = ", ".join(filter(None, (f"loss {number(last.test_loss)}", accuracy, own)))
+            click.echo(f"result: {figures} on {data}")
         if points and (metrics := scores.metrics_in(points[-1])):
             click.echo(f"on held-out data: {scores.own_metrics(metrics)}")
         card = scorecard_file.read(folder.checkpoint, points[-1].test_loss if points else None)

@@ -88,7 +88,8 @@ def ask_if_more_is_needed(home: Home, swarm: str | None, yes: bool) -> None:
 def _show_stage(home: Home, folder: SwarmFolder, rising: list[str], budget: int) -> None:
     manifest = folder.manifest()
     config = settings_or_defaults(home)
-    warn(f"`{folder.title}` has moved on to stage {folder.stage()}, which needs more {', '.join(rising)}:")
+    what = "is another experiment" if manifest.experiment else f"needs more {', '.join(rising)}"
+    warn(f"`{folder.title}` has moved on to stage {folder.stage()}, which {what}:")
     lines = plan_text.member_lines(manifest, config)
     warn("\n".join([*lines, f"  traffic      {plan_text.traffic(manifest, config, budget)}"]))
     if manifest.experiment and not manifest.needs_files:

@@ -41,4 +41,6 @@ def agree(folder: SwarmFolder, manifest: bytes) -> None:
 def objection(folder: SwarmFolder) -> str:
     """Return why the daemon must pause, or ""."""
     rising = ", ".join(unagreed(folder))
+    if rising and folder.manifest().experiment:
+        return f"stage {folder.stage()} is another experiment, to which you have not agreed"
     return rising and f"stage {folder.stage()} needs more {rising} than you agreed to"

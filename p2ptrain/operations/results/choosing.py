@@ -149,7 +149,8 @@ def _take_best(model: TrainedModel, folder: SwarmFolder, record: Result, best: B
     assert view is not None
     if not record.is_final:  # the record is not written again for each later loss
         view = replace(view, later_loss=None)
-    return scores.result(replace(view, step=None), is_text=model.task.text is not None)
+    is_text, best_by = model.task.text is not None, folder.manifest().best_by
+    return scores.result(replace(view, step=None), is_text=is_text, best_by=best_by)
 
 
 def _compare(model: TrainedModel, folder: SwarmFolder, best: Best) -> str:

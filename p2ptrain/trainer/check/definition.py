@@ -37,9 +37,11 @@ def check_task(ctx: CheckContext) -> str:
             f"the name and version of `{ctx.reference}` must be strings",
             'write Task("name", version="1", …',
         )
+    if not isinstance(task.best_by, str):
+        raise TaskError("`best_by` of the task must be a string", 'write best_by="dice", or "-error"')
     for field in dataclasses.fields(Task):
         value = getattr(task, field.name)
-        if field.name not in ("name", "version", "config") and not (
+        if field.name not in ("name", "version", "config", "best_by") and not (
             callable(value) or value is field.default
         ):
             raise TaskError(f"`{field.name}` of the task is a {type(value).__name__}, not a function")

@@ -14,6 +14,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.trainer.check.context import CheckContext, TaskError, checked_code, shapes, track_layers
 from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.experiment import check_best_by
 from p2ptrain.trainer.export_files import storable
 from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import TrainerEffect
@@ -282,6 +283,8 @@ def check_evaluation(ctx: CheckContext) -> str:
         )
     if not math.isfinite(first.loss):
         raise TaskError(f"the test loss is {first.loss} before any training")
+    if ctx.task.best_by:
+        check_best_by(ctx.task.best_by, first)
     shown = f"loss {first.loss:.4g} ± {first.error:.2g}"
     return f"{shown} on {len(examples)} test examples, repeatable and without side effects"
 

@@ -24,6 +24,7 @@ from p2ptrain.cli.common.options import (
 from p2ptrain.cli.common.output import check_writable, json_option, print_result, say, warn
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.display.formatting import human_seconds, lasting, number, percent
+from p2ptrain.display.scores import own_metrics
 from p2ptrain.operations.results.exporting import save_with_card
 from p2ptrain.operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
@@ -166,7 +167,9 @@ def _format_run(outcome: RunResult) -> str:
         f"  training  loss {number(outcome.train_loss)}\n"
         f"  test      loss {number(outcome.test.loss)} ± {outcome.test.error:.2g}, accuracy "
         f"{percent(outcome.test.accuracy)}, {outcome.test.examples:,} examples"
-    ) + "".join(f"\n  {one}" for one in outcome.test.caveats)
+    ) + "".join(
+        f"\n  {one}" for one in filter(None, (own_metrics(outcome.test.metrics), *outcome.test.caveats))
+    )
 
 
 def _format_progress(state: SoloProgress, steps: int | None) -> str:
