@@ -151,6 +151,7 @@ class Engine:
             self._head = solver(parts.head, self._trainer, self.weights, summaries())
         self._memory = b""
         self._best_by, self._best_merit = setup.experiment.best_by if setup.experiment else "", -math.inf
+        self._adopted: Ref = OWN
         self.notices, self.sentence = parts.notices, parts.sentence
         self.show, self.data, self.gallery = parts.show, parts.data, parts.gallery
         state, notices = self._checkpoints.load(self._fingerprint)
@@ -477,7 +478,7 @@ class Engine:
         """A peer's weights count only once this member has taken them."""
         for ref, score in zip(refs, scores, strict=True):
             found = merit(self._best_by, score.loss, score.accuracy, score.metrics)
-            if found > self._best_merit and not is_blob(ref):
+            if found > self._best_merit and (ref == self._adopted or not is_blob(ref)):
                 self.weights.combine(effects.Combine("", CHOSEN, ((1.0, ref),)))
                 self._best_merit = found
 
@@ -498,6 +499,7 @@ class Engine:
         values = vector_ops.overlay_ranges(flat, effect.ranges, self.weights.read(effect.ref))
         extras = None if effect.ranges or effect.ref == OWN else self.weights.extras.of(effect.ref)
         self._trainer.vector.load(values, extras)
+        self._adopted = effect.ref
         if effect.optimizer is OptimizerState.RESET:
             self._trainer.reset_optimizer()
         if effect.lr_scale is not None:

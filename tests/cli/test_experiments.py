@@ -1,10 +1,12 @@
-"""A researcher edits their own task between runs, and reads its own metrics."""
+"""A researcher runs a series of experiments of their own task, and edits it in between."""
 
 import csv
 import json
 import sys
 
 import pytest
+from safetensors.torch import load_file
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from tests.cli.friends import said
 
@@ -35,7 +37,7 @@ def loss(net, batch):
     miss = net(batch[0])[:, 0] - batch[1]
     return miss**2, {"miss": miss.abs(), "=1+1": miss, "note": "no number"}
 
-task = Task("sums", version="1", model=model, data=data, loss=loss, config=Config)
+task = Task("sums", version="1", model=model, data=data, loss=loss, config=Config, best_by="-miss")
 """
 
 
@@ -77,5 +79,87 @@ def test_a_run_keeps_its_metrics_its_settings_and_its_version(home, edit, tmp_pa
 
     said(home, "swarm", "set", "steps=80")
     home.start()
-    home.until(lambda status: "has version 2 here" in status.node.reason, "it trains another version")
+    home.until(lambda status: "other code here" in status.node.reason, "it trains other code")
     assert not list(home.folder.checkpoint.glob("*refused*"))
+
+
+def finishes(home, stage):
+    def holds(status):
+        return status.progress.stage == stage and status.node.test_loss is not None
+
+    return home.until(holds, f"it does not finish stage {stage}", 240)
+
+
+def roster_says(home, words):
+    home.until(lambda _: words in said(home, "peers"), f"the roster does not say `{words}`")
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_members_follow_a_series_of_experiments(homes, edit, tmp_path, monkeypatch):
+    founder, follower, other = homes("founder"), homes("follower"), homes("other")
+    founder.found("--steps=30", "--set=width=6", task="sums:task")
+    founder.start()
+    joining = "join", founder.invite("--uses=2"), "--yes", "--trust=sums:task"
+    said(other, *joining)
+    other.start()
+    finishes(founder, 1)
+
+    # The follower has a copy of its own, and its daemon starts elsewhere, as a service does.
+    copy = tmp_path / "copy" / "sums.py"
+    copy.parent.mkdir()
+    copy.write_text(TASK, "utf-8")
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "path", [one for one in sys.path if one != str(tmp_path)])
+        patch.delitem(sys.modules, "sums")
+        patch.chdir(copy.parent)
+        said(follower, *joining, "--follow")
+        sys.path.remove(str(copy.parent))
+        patch.chdir(follower.home)
+        follower.start()
+
+    fast = "swarm", "next", "--fresh", "--set=lr=0.03", "--name=fast", "--wait"
+    said(founder, *fast)
+    assert finishes(follower, 2).node.step == 30
+    other.until(lambda status: "another experiment" in status.node.reason, "it does not ask")
+    assert other.now().node.step == 0
+    other.stop()
+
+    edit("miss**2,", "miss**2 / 2,")
+    assert "add --fresh" in founder.call("swarm", "next", "--set=width=7", "--wait").err
+    said(founder, "swarm", "next", "--name=halved", "--steps=20")
+    roster_says(founder, "other code")
+    assert "`sums.py`" in follower.now().node.reason
+    copy.write_bytes((tmp_path / "sums.py").read_bytes())
+    finishes(follower, 3), finishes(founder, 3)
+    assert "not begun again" in said(founder, *fast)
+    assert "other settings" in founder.call(*fast, "--set=lr=0.5").err
+
+    comparison = founder.call("swarm", "compare", "--json", "--tensorboard", tmp_path / "runs").json
+    runs = comparison["runs"]
+    assert [(one["name"], one["steps"], one["is_finished"]) for one in runs] == [
+        ("test", 30, True),
+        ("fast", 30, True),
+        ("halved", 20, True),
+    ]
+    assert runs[2]["differs"] == {"lr": 0.03, "code": "B", "from": 2}
+    assert runs[2]["curves"]["miss"][0][1] < runs[1]["curves"]["miss"][0][1], (
+        "it goes on from the last weights"
+    )
+    best = min(runs, key=lambda one: one["validation"]["miss"])
+    assert (comparison["by"], comparison["best"]) == ("-miss", best["stage"])
+    assert f"stage {best['stage']} (`{best['name']}`)" in said(founder, "swarm", "compare")
+    assert "did you mean `miss`" in founder.call("swarm", "compare", "--by=mis").err
+    said(founder, "swarm", "compare", "--tensorboard", tmp_path / "runs")
+    read = EventAccumulator(str(tmp_path / "runs" / "02-fast")).Reload().Scalars("validation/miss")
+    assert [(one.step, pytest.approx(one.value)) for one in read] == [
+        (step, value) for step, value, _ in runs[1]["curves"]["miss"]
+    ]
+    assert "MISS" in said(founder, "history", "--stage=2")
+
+    edit(TASK[-80:], "")
+    for run in runs:
+        said(founder, "export", f"--stage={run['stage']}", "-o", tmp_path / "model.safetensors")
+        assert load_file(tmp_path / "model.safetensors")["0.weight"].shape == (6, 4)
+        assert json.loads((tmp_path / "model.json").read_text("utf-8"))["metrics"] == {
+            "miss": run["test"]["miss"]
+        }

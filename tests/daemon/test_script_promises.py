@@ -125,6 +125,20 @@ def attached(home, **given):
     return net, attach(net, swarm="t", home=home.home, **{"held_out": (X, LABELS), "steps": 6} | given)
 
 
+def test_a_member_that_diverges_in_its_last_step_takes_its_partners_result(homes):
+    a, b = homes("a"), homes("b")
+    (net, founder), (other, friend) = attached(a), attached(b, invite=a.invite())
+    with founder, friend, ThreadPoolExecutor(1) as pool:
+        until(lambda: all([founder.wait_for(1, 0.1), friend.wait_for(1, 0.1)]), "they do not connect")
+        for _ in range(5):
+            founder.step(), friend.step()
+        other.bias.data[0] = torch.nan
+        founder.step(), friend.step()
+        agreed = pool.submit(friend.finish, 120)
+        assert (founder.finish(120), agreed.result()) == (True, True)
+    assert_equal(other.state_dict(), net.state_dict())
+
+
 def test_equal_batches_are_noticed_and_a_member_that_left_collects_the_result(homes, caplog, tmp_path):
     a, b = homes("a"), homes("b")
     (net, founder), (other, friend) = attached(a), attached(b, invite=a.invite())

@@ -103,7 +103,9 @@ class WeightKeeper:
         self._rest_until: Seconds = 0.0
         self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
         self._background = Background()
-        self._shared = _references(msgspec.json.encode(self._manifest.task_config))
+        self._shared = _references(
+            msgspec.json.encode((self._manifest.task_config, self._manifest.experiment))
+        )
         self._path = KEPT_PATH if folder.stage() == 1 else f"{KEPT_PATH}/{folder.stage()}"
 
     @property

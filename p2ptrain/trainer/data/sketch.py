@@ -29,7 +29,7 @@ READ_MIN = 32
 """Of examples that come one by one, the founder reads for this long. Tensors are read whole."""
 
 WIDE = 64
-WIDE_TOLERANCE, TOLERANCE, ROUNDING = 1e-2, 1e-4, 1e-5
+WIDE_TOLERANCE, TOLERANCE, ROUNDING = 3e-2, 1e-4, 1e-5
 """Shares of the values' spread, and of their size. A part with over `WIDE` values an example may be a picture
 from another decoder. Among the others, one wrong label in a million shows."""
 

@@ -48,8 +48,8 @@ class CarriedExtras:
         """Give a slot, or the model, the extras for a combination of these weights."""
         if not self._vector.extras.bytes_max:
             return
-        known = [ref for ref in refs if ref in self._came]
-        source = OWN if OWN in refs else max(known, key=self._came.__getitem__, default=None)
+        came = {ref: self._came.get(ref, 0) for ref in refs if ref in self._came or len(refs) == 1}
+        source = OWN if OWN in refs else max(came, key=came.__getitem__, default=None)
         if source == out:
             return
         if source is None or (extras := self.of(source)) is None:
@@ -58,7 +58,7 @@ class CarriedExtras:
             self._vector.extras.load(extras)
         else:
             self.slots[out] = extras
-            self._came[out] = next(self._clock) if source == OWN else self._came[source]
+            self._came[out] = next(self._clock) if source == OWN else came[source]
 
     def forget(self, ref: Ref) -> None:
         self._came.pop(ref, None)

@@ -41,7 +41,7 @@ from p2ptrain.protocol.inputs import (
     TrainerLost,
     TrainerReady,
 )
-from p2ptrain.protocol.messages import Message, Report
+from p2ptrain.protocol.messages import Contact, Contacts, MemberStatus, Message, Report
 from p2ptrain.protocol.types import PeerId
 from tests.helpers import LOSS, NOW, READY, TRAINED, Author, Scripted, Table, notes, offer, only, peer
 
@@ -101,6 +101,24 @@ def test_a_paused_peer_is_not_a_partner() -> None:
     table.feed(READY, anna.news(anna.says(Report(1, 32, 0.5, paused=True))), NOW)
     table.feed(anna.news(anna.says(Report(1, 32, 0.5))), NOW)
     assert found[-2:] == [[peer(BERT)], sorted([peer(ANNA), peer(BERT)])]
+
+
+@pytest.mark.parametrize(
+    ("state", "has_reported", "is_partner"),
+    [
+        ("starting", False, True),
+        ("paused", False, False),
+        ("paused", True, True),
+        ("other_code", True, False),
+    ],
+)
+def test_a_peer_without_a_trainer_is_not_a_partner(state: str, has_reported: bool, is_partner: bool) -> None:
+    table, anna = Table(), Author(ANNA)
+    contact = anna.says(Contact(b"member", status=MemberStatus(state)))
+    table.feed(READY, anna.sends(Contacts((contact.raw,))))
+    if has_reported:
+        table.feed(anna.news(anna.says(Report(1, 32, 0.5))))
+    assert table.node.context.is_partner(peer(ANNA)) is is_partner
 
 
 def test_training_requested_in_a_pause_starts_after_it() -> None:
