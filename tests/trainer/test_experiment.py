@@ -35,7 +35,7 @@ from tests.trainer.odd_models import odd_model, outputs
 # -- code --------------------------------------------------------------------------------------------------
 
 FILES = {
-    "lab_task.py": "import json, lab_nets\nfrom lab_kit.losses import dice\ndef data():\n    import lab_late\n",
+    "lab_task.py": "import os, lab_nets\nfrom lab_kit.losses import dice\ndef data():\n    import lab_late\n",
     "lab_nets.py": "WIDTH = 8\n",
     "lab_late.py": "",
     "lab_plots.py": "import lab_task\n",

@@ -215,12 +215,12 @@ class TrainerProcess:
         experiment = self._setup.experiment
         if experiment is None or not experiment.code or self.failure not in ("other_code", "no_task"):
             return await asyncio.sleep(retry_s)
-        differing = partial(asyncio.to_thread, source_files.differing, experiment.code)
-        if self.failure == "no_task" and not await differing():  # it lacks a library
+        differing = partial(source_files.differing, experiment.code)
+        if self.failure == "no_task" and not await asyncio.to_thread(differing):  # it lacks a library
             return await asyncio.sleep(retry_s)
         for _ in range(round(RETRY_MAX_S / RETRY_FIRST_S)):
             await asyncio.sleep(RETRY_FIRST_S)
-            if not await differing():
+            if not await asyncio.to_thread(differing):
                 break
         return None
 
