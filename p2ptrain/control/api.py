@@ -213,6 +213,7 @@ class Status(Struct, frozen=True):
     milestones: oldest first.
     away: what has happened since the last `POST /v1/seen`; empty if that was recent or nothing has.
     is_stalled: the node's state is `training`, but it takes no steps, as while it waits for data.
+    is_failing: the trainer cannot run. The state is `recovering`, or `finished` if the run ended without it.
     build: a digest of the daemon's source files, which tells two commits of one version apart.
     result: the model that `export` takes; null while that is simply the newest, or there is none.
     scorecard: of a table's or a picture's result on this member's test data, once the run has finished.
@@ -262,6 +263,7 @@ class Status(Struct, frozen=True):
     scorecard: Scorecard | None = None
     caveats: tuple[str, ...] = ()
     other_versions: tuple[OtherVersion, ...] = ()
+    is_failing: bool = False
 
 
 class Done(Struct, frozen=True):

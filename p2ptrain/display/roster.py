@@ -34,6 +34,7 @@ STATES = {
     "other_task": State(FAILING, "it has another version of the task"),
     "other_code": State(FAILING, "it has other code, and waits for the founder's"),
     "other_data": State(FAILING, "it has other data, and waits for the founder's"),
+    "other_code_data": State(FAILING, "it has other code and other data, and waits for the founder's"),
     "crashed": State(FAILING, "its trainer has crashed"),
     "helping": State("helping", "does not train"),
     "serving": State("server"),

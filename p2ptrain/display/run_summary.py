@@ -97,7 +97,7 @@ def situation(status: Status, now: float) -> Notice:
     node = status.node
     if node.state == "paused":
         return _pause(status, now)
-    if node.state == "recovering":
+    if status.is_failing:
         return Notice(node.reason, "doctor")
     if status.asking:
         return Notice("a computer on the local network wants to join", "admit")

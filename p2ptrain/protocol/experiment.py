@@ -12,6 +12,7 @@ from p2ptrain.protocol.messages import Natural
 FILES_MAX = 400
 """With their digests, so many paths fill a third of a swarm's state."""
 
+DEFAULTS_MAX = 100
 PARTS_MAX = 16
 PROJECTIONS = 4
 
@@ -44,6 +45,7 @@ class Experiment(Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     name: for comparisons; may be empty.
     code: the digest of each source file, by its path from the folder that it is imported from.
+    defaults: the settings, as `Class.name`, whose defaults the digests leave out. Their values are signed.
     data: by split; empty if members bring their own, or the founder could not read it.
     start: the file with the weights that it goes on from; empty for fresh ones.
     best_by: see `Task.best_by`.
@@ -51,6 +53,7 @@ class Experiment(Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     name: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
     code: Annotated[dict[SourceFile, Digest], Meta(max_length=FILES_MAX)] = {}
+    defaults: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=DEFAULTS_MAX)] = ()
     data: Annotated[dict[str, Sketch], Meta(max_length=3)] = {}
     start: Annotated[str, Meta(max_length=100)] = ""
     best_by: Annotated[str, Meta(max_length=41)] = ""

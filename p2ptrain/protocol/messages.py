@@ -218,7 +218,8 @@ class RefusedMember(Struct, frozen=True, array_like=True, gc=False):
     protocol: Natural
 
 
-CANNOT_TRAIN = ("unagreed", "no_task", "other_task", "other_code", "other_data")
+MISMATCHES = ("no_task", "other_task", "other_code", "other_data", "other_code_data")
+CANNOT_TRAIN = ("unagreed", *MISMATCHES)
 NOT_BEGUN = ("paused", "no_traffic", "disk_full", "no_device", "no_memory", "gpu_fault", "crashed")
 """Nobody waits for a member in one of the first states, nor in the others if it has never reported."""
 

@@ -3,9 +3,10 @@
 import dataclasses
 from typing import Any
 
+import torch
 from torch import nn
 
-from p2ptrain.protocol.errors import ManifestError, WeightsError
+from p2ptrain.protocol.errors import ManifestError, P2PTrainError, WeightsError
 from p2ptrain.protocol.experiment import merit
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer import source_files, swarm_files
@@ -13,8 +14,18 @@ from p2ptrain.trainer.data import sketch
 from p2ptrain.trainer.data.loader import load
 from p2ptrain.trainer.export_files import storable
 from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.swarm_files import SwarmFileStore
-from p2ptrain.trainer.task import OtherCodeError, OtherDataError, OtherVersionError, Task, find, module_of
+from p2ptrain.trainer.task import (
+    OtherCodeAndDataError,
+    OtherCodeError,
+    OtherDataError,
+    OtherVersionError,
+    Task,
+    find,
+    module_of,
+    user_code,
+)
 from p2ptrain.trainer.weights import extras, importing, plain
 from p2ptrain.trainer.weights.evaluate import Score
 from p2ptrain.trainer.weights.importing import abbreviate
@@ -23,10 +34,13 @@ WAITS = "this member waits for the founder's; a founder begins the next experime
 
 
 def signed_task(setup: Setup) -> Task:
-    """Load the swarm's task for training. Other code is not even imported. Raises ManifestError."""
+    """Load the swarm's task for training. Raises ManifestError."""
     is_here = source_files.root_of(module_of(setup.task).partition(".")[0]) is not None
-    if setup.experiment and is_here and (files := source_files.differing(setup.experiment.code)):
-        raise OtherCodeError(f"the task has other code here than the swarm's: {abbreviate(files)}", WAITS)
+    if setup.experiment and is_here and (files := source_files.differing(setup.experiment)):
+        problem = f"the task has other code here than the swarm's: {abbreviate(files)}"
+        if also := _other_data(setup):
+            raise OtherCodeAndDataError(f"{problem}; {also}", WAITS)
+        raise OtherCodeError(problem, WAITS)
     task = find(setup.task, setup.format)
     if setup.pins_version and task.version != setup.task_version:
         versions = (
@@ -34,6 +48,19 @@ def signed_task(setup: Setup) -> Task:
         )
         raise OtherVersionError(versions, WAITS)
     return with_start(task, setup)
+
+
+def _other_data(setup: Setup) -> str:
+    """Say how the data of other code differs, so that both can be mended at once."""
+    try:
+        with Randomness(torch.device("cpu")).borrowed(), user_code("`data` fails"):
+            task = find(setup.task, setup.format)
+            check_data(task, task.configure(setup.task_config), setup)
+    except OtherDataError as error:
+        return error.message
+    except P2PTrainError:  # such as for a setting that it lacks
+        return ""
+    return ""
 
 
 def check_data(task: Task, cfg: Any, setup: Setup) -> None:

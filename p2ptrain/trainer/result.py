@@ -316,7 +316,7 @@ def build_as_trained(setup: Setup) -> TrainedModel:
     stored = outline.read(Path(setup.checkpoint_folder))
     if stored is None:
         return build(setup)
-    if not (setup.experiment and source_files.differing(setup.experiment.code)):
+    if not (setup.experiment and source_files.differing(setup.experiment)):
         with suppress(ManifestError):
             if (model := build(setup)).fingerprint == stored.outline.fingerprint:
                 return model

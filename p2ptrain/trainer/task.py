@@ -59,6 +59,10 @@ class OtherCodeError(ManifestError):
     """The task's source files here are not the founder's."""
 
 
+class OtherCodeAndDataError(OtherCodeError):
+    """Nor is the data that they give."""
+
+
 class OtherDataError(ManifestError):
     """The task's data here is not the founder's."""
 

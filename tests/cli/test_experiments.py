@@ -107,7 +107,7 @@ def test_members_follow_a_series_of_experiments(homes, edit, tmp_path, monkeypat
     # The follower has a copy of its own, and its daemon starts elsewhere, as a service does.
     copy = tmp_path / "copy" / "sums.py"
     copy.parent.mkdir()
-    copy.write_text(TASK, "utf-8")
+    copy.write_text(TASK.replace("width: int = 8", "width: int = 3"), "utf-8")
     with monkeypatch.context() as patch:
         patch.setattr(sys, "path", [one for one in sys.path if one != str(tmp_path)])
         patch.delitem(sys.modules, "sums")
@@ -125,12 +125,16 @@ def test_members_follow_a_series_of_experiments(homes, edit, tmp_path, monkeypat
     other.stop()
 
     edit("miss**2,", "miss**2 / 2,")
+    edit("inputs.sum(1)", "inputs.sum(1) + 0.1")
     assert "add --fresh" in founder.call("swarm", "next", "--set=width=7", "--wait").err
     said(founder, "swarm", "next", "--name=halved", "--steps=20")
-    roster_says(founder, "other code")
-    assert "`sums.py`" in follower.now().node.reason
+    roster_says(founder, "other code and other data")
+    status = follower.until(lambda status: "ended without" in status.node.reason, "it waits in silence")
+    assert (status.node.state, status.is_failing, status.node.step) == ("finished", True, 0)
+    assert "`sums.py`" in status.node.reason
     copy.write_bytes((tmp_path / "sums.py").read_bytes())
-    finishes(follower, 3), finishes(founder, 3)
+    assert not finishes(follower, 3).is_failing
+    finishes(founder, 3)
     assert "not begun again" in said(founder, *fast)
     assert "other settings" in founder.call(*fast, "--set=lr=0.5").err
 
@@ -141,7 +145,7 @@ def test_members_follow_a_series_of_experiments(homes, edit, tmp_path, monkeypat
         ("fast", 30, True),
         ("halved", 20, True),
     ]
-    assert runs[2]["differs"] == {"lr": 0.03, "code": "B", "from": 2}
+    assert runs[2]["differs"] == {"lr": 0.03, "code": "B", "data": "B", "from": 2}
     assert runs[2]["curves"]["miss"][0][1] < runs[1]["curves"]["miss"][0][1], (
         "it goes on from the last weights"
     )

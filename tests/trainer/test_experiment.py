@@ -57,8 +57,8 @@ def lab(tmp_path, monkeypatch):
 
 
 def test_the_code_is_the_tasks_module_and_what_it_imports_from_beside_it(lab):
-    signed = source_files.digests("lab_task:task")
-    assert list(signed) == USED
+    signed = Experiment(code=source_files.digests("lab_task:task"))
+    assert list(signed.code) == USED
     assert "lab_task" not in sys.modules
     for name in FILES:
         (lab / name).write_bytes(FILES[name].replace("\n", "\r\n").encode())
@@ -69,6 +69,28 @@ def test_the_code_is_the_tasks_module_and_what_it_imports_from_beside_it(lab):
         (lab / name).write_bytes(FILES[name].encode())
     (lab / "lab_nets.py").unlink()
     assert source_files.differing(signed) == ["lab_nets.py"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "differs"),
+    [
+        ("0.1", "-3e-4", False),
+        ("'é'", '"adam"', False),
+        ("= 8", "= 128", False),
+        ("0.1", "print()", True),
+        ("= 2", "= 3", True),
+        ("= 4", "= 5", True),
+        ("lr: float", "lr: int", True),
+    ],
+)
+def test_only_the_defaults_of_signed_settings_are_left_out(lab, old, new, differs):
+    text = "class Config:\n lr: float = 0.1\n by: str = 'é'; width: int = 8\n other: int = 2\n"
+    text += "class Net:\n width: int = 4\n"
+    defaults = "Config.lr", "Config.by", "Config.width"
+    (lab / "lab_task.py").write_text(text, "utf-8")
+    signed = Experiment(code=source_files.digests("lab_task:task", defaults), defaults=defaults)
+    (lab / "lab_task.py").write_text(text.replace(old, new), "utf-8")
+    assert bool(source_files.differing(signed)) is differs
 
 
 def test_a_module_that_is_imported_by_name_counts_once_it_has_run(lab, monkeypatch):

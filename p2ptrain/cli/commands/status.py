@@ -74,7 +74,7 @@ def status(home: Home, watch: bool, json_file: str | None) -> None:
         if sys.stdout.isatty() and not brevity.is_on():  # the summary of an absence has been seen
             with contextlib.suppress(ControlError):  # it may just have stopped
                 client.seen()
-    if current.node.state == "recovering" or current.manners.reason in UNHEALTHY_REASONS:
+    if current.is_failing or current.manners.reason in UNHEALTHY_REASONS:
         raise click.exceptions.Exit(Exit.UNHEALTHY)
 
 

@@ -43,7 +43,7 @@ def describe(status: Status) -> str:
     ]
     if lost := history.lost(status):
         rows.append(("lost", f"{lost} that were in this computer's weights are not in the model"))
-    if node.state == "finished":
+    if node.state == "finished" and not status.is_failing:
         rows.append(("next", "`p2ptrain try` runs the model, and `p2ptrain export` saves it"))
     rows.append(("more", "`p2ptrain top`, or `p2ptrain status --verbose`"))
     lines = [brevity.fitted(f"  {name:<11} {clean(text, LINE_CHARS_MAX)}") for name, text in rows if text]

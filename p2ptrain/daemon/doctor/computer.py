@@ -213,7 +213,7 @@ def task(manifest: Manifest, found: ProbeResult) -> Finding:
         wanted = f"the swarm trains version {manifest.task_version}"
         seen = f"{manifest.task} is installed in version {found.task_version}, {wanted}"
         return failure("task", seen, "install the package version that the swarm uses")
-    if manifest.experiment and (files := source_files.differing(manifest.experiment.code)):
+    if manifest.experiment and (files := source_files.differing(manifest.experiment)):
         seen = f"{manifest.task} has other code than the swarm's, in {files[0]}"
         return failure("task", seen, "get the founder's code; a founder runs `p2ptrain swarm next`")
     return ok("task", f"{manifest.task}, version {found.task_version}")

@@ -115,7 +115,7 @@ def _daemon(home: Home) -> tuple[Finding, Client | None, Status | None]:
             return warning("daemon", error.message, error.hint), None, None
         return broken("daemon", error), None, None
     summary = f"pid {status.pid}, {status.node.state}: {status.node.reason}"
-    if status.node.state == "recovering":
+    if status.is_failing:
         return failure("daemon", summary, "see `p2ptrain logs` for the cause"), client, status
     if status.manners.reason == "disk_full" and status.node.state == "paused":
         return failure("daemon", summary, "it goes on by itself once there is room"), client, status

@@ -39,6 +39,7 @@ from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.node.lifecycle import NodeView, PeerView, State
+from p2ptrain.protocol.messages import MISMATCHES
 from p2ptrain.protocol.types import PeerId, peer_text, plural
 from p2ptrain.trainer import data_record, scorecard_file
 
@@ -116,7 +117,8 @@ class StatusReporter:
             uptime_s=loop_time() - self._started,
             addresses=network.addresses,
             swarm=self._swarm(),
-            node=node,
+            node=self._if_left_out(node),
+            is_failing=node.state == State.RECOVERING,
             bytes_sent=total.up,
             bytes_received=total.down,
             traffic=self._traffic(),
@@ -246,6 +248,17 @@ class StatusReporter:
             activity=self._named(node.activity),
             peers=tuple(self._peer(one, roster.get(one.peer)) for one in node.peers),
         )
+
+    def _if_left_out(self, node: NodeView) -> NodeView:
+        """A member that waits for the founder's task says so when the others have ended the run."""
+        context, trainer = self._parts.driver.node.context, self._parts.trainer
+        if node.state != State.RECOVERING or trainer.failure not in MISMATCHES or trainer.is_loading:
+            return node
+        ended = [context.has_finished(one) for one in context.available_peers() if context.reports.of(one)]
+        if not (ended and all(ended)):
+            return node
+        reason = f"the run has ended without this computer: {node.reason}"
+        return replace(node, state=str(State.FINISHED), reason=reason, until="")
 
     def _named(self, text: str) -> str:
         return with_names(text, self._parts.network.name_of)

@@ -29,6 +29,10 @@ from p2ptrain.trainer.process.statements import Statement
 
 RETRY_FIRST_S: Seconds = 1.0
 RETRY_MAX_S: Seconds = 60.0
+
+CODE_FAILURES = ("no_task", "other_code", "other_code_data")
+CODE_WAIT_S: Seconds = 600.0
+"""While the code differs, a trainer is started this rarely, since it reads the data."""
 HEALTHY_S: Seconds = 60.0
 """A trainer that ran this long resets the restart backoff."""
 
@@ -213,12 +217,12 @@ class TrainerProcess:
     async def _wait_for_retry(self, retry_s: Seconds) -> None:
         """Wait this long, or else until the founder's code is here, which takes no trainer to find out."""
         experiment = self._setup.experiment
-        if experiment is None or not experiment.code or self.failure not in ("other_code", "no_task"):
+        if experiment is None or not experiment.code or self.failure not in CODE_FAILURES:
             return await asyncio.sleep(retry_s)
-        differing = partial(source_files.differing, experiment.code)
+        differing = partial(source_files.differing, experiment)
         if self.failure == "no_task" and not await asyncio.to_thread(differing):  # it lacks a library
             return await asyncio.sleep(retry_s)
-        for _ in range(round(RETRY_MAX_S / RETRY_FIRST_S)):
+        for _ in range(round(CODE_WAIT_S / RETRY_FIRST_S)):
             await asyncio.sleep(RETRY_FIRST_S)
             if not await asyncio.to_thread(differing):
                 break

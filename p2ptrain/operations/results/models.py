@@ -46,7 +46,7 @@ def build_model(setup: Setup, *, must_run: bool = False) -> TrainedModel:
     load_torch()
     from p2ptrain.trainer.result import build, build_as_trained
 
-    if must_run and setup.experiment and source_files.differing(setup.experiment.code):
+    if must_run and setup.experiment and source_files.differing(setup.experiment):
         warn("the task's code has changed since this run, and may give other results with its weights")
     with waiting("building the model"):
         return build(setup) if must_run or not setup.checkpoint_folder else build_as_trained(setup)

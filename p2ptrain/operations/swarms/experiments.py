@@ -145,9 +145,7 @@ def wait_for_end(home: Home, folder: SwarmFolder) -> str:
                     return ""
                 if node.step != step or node.state in ("paused", "starting"):
                     step, advanced_at = node.step, now
-                is_outdated = (
-                    node.state == "recovering" and experiment and source_files.differing(experiment.code)
-                )
+                is_outdated = node.state == "recovering" and experiment and source_files.differing(experiment)
                 if is_outdated or (node.state == "recovering" and now - advanced_at > FAILING_S):
                     return node.reason
             time.sleep(POLL_S)

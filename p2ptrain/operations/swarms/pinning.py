@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from p2ptrain.operations.frontend import waiting, warn
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
-from p2ptrain.protocol.experiment import Experiment, Sketch
+from p2ptrain.protocol.experiment import DEFAULTS_MAX, Experiment, Sketch
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import source_files
@@ -52,9 +52,11 @@ def pinned(manifest: Manifest, name: str = "") -> Manifest:
         if isinstance(one, bool | int | str) or (isinstance(one, float) and math.isfinite(one))
     }
     data = {} if task.inspect is not None or manifest.by_columns else _sketches(task, cfg)
-    experiment = Experiment(
-        name=name, code=source_files.digests(manifest.task), data=data, best_by=task.best_by
-    )
+    owners = [one for one in task.config.__mro__ if not one.__module__.startswith("p2ptrain.")]
+    defaults = [f"{owner.__name__}.{one}" for owner in owners for one in plain if one in vars(owner)]
+    del defaults[DEFAULTS_MAX:]
+    code = source_files.digests(manifest.task, defaults)
+    experiment = Experiment(name=name, code=code, defaults=tuple(defaults), data=data, best_by=task.best_by)
     settings = manifest.task_config | plain
     return replace(
         manifest, task_version=task.version, task_config=settings, pins_version=True, experiment=experiment

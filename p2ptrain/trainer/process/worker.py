@@ -2,7 +2,13 @@
 
 import gc
 
-from p2ptrain.trainer.task import MissingTaskError, OtherCodeError, OtherDataError, OtherVersionError
+from p2ptrain.trainer.task import (
+    MissingTaskError,
+    OtherCodeAndDataError,
+    OtherCodeError,
+    OtherDataError,
+    OtherVersionError,
+)
 
 if __name__ == "__main__":  # garbage collection during torch's import takes a third of the startup time
     gc.set_threshold(100_000)
@@ -430,6 +436,7 @@ def _refused(error: P2PTrainError) -> messages.Crashed:
         OtherVersionError: "other_task",
         OtherCodeError: "other_code",
         OtherDataError: "other_data",
+        OtherCodeAndDataError: "other_code_data",
     }
     return messages.Crashed(error.message, error.hint, code=codes.get(type(error), "crashed"))
 
