@@ -281,8 +281,12 @@ def enable_escape_codes() -> None:
 
 
 def main() -> None:
-    """Run a command, turning any error into a message and an exit code."""
     garbage.put_off()
+    sys.exit(run_command())
+
+
+def run_command() -> int:
+    """Run the command in `sys.argv`, turning any error into a message and an exit code."""
     streams.supply_missing()
     subject.begin_command()
     use_utf8()
@@ -296,4 +300,4 @@ def main() -> None:
         streams.keep_unseen_error()
     if code in (Exit.USAGE, Exit.REFUSED) and ("--started-by", "launchd") in pairwise(sys.argv):
         code = Exit.OK  # launchd restarts on any other code, but only the user can fix these errors
-    sys.exit(code)
+    return code

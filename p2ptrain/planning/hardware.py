@@ -189,11 +189,11 @@ def _timed(target: torch.device, setup: Setup) -> Hardware:
     )
     mode = compute_mode(target, net, setup.precision)
 
-    def step() -> None:
+    def step(tokens: torch.Tensor = tokens) -> None:
         mode.apply(lambda model, batch: model(batch).mean(), net, tokens).backward()
         device.synchronise(target)
 
-    step()  # the first is slow
+    step(tokens[:1, :16] if target.type == "cpu" else tokens)  # the first is slow
     step_s = timing.when_idle(timing.measure(step, device.TRIAL_S), step, target)
     flops = tokens.numel() * flops_per_token(size) / step_s
     return replace(untimed(target, setup), flops=flops, muon_flops=flops, is_here=True)

@@ -3,13 +3,12 @@
 import hashlib
 import os
 import random
-import subprocess
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.common.starting import choosing
+from p2ptrain.cli.common.starting import spare, standby
 from p2ptrain.daemon.public.servers import ServerList
 from p2ptrain.data.personal import rules
 from p2ptrain.home import consent, damage, stages
@@ -51,11 +50,12 @@ def pc(homes, tmp_path, monkeypatch):
 def drafts_here(monkeypatch):
     """Let `start` create its swarm in this process, which has torch already and whose writes can be seen."""
 
-    def run(command, **_):
-        outcome = p2ptrain(*command[3:])
-        return subprocess.CompletedProcess(command, outcome.code, stderr=outcome.err.encode())
+    def run(_, words):
+        outcome = p2ptrain(*words)
+        return spare.Outcome(outcome.code, outcome.err)
 
-    monkeypatch.setattr(choosing, "subprocess", type("", (), {"run": staticmethod(run), "PIPE": -1}))
+    monkeypatch.setattr(spare.Spare, "run", run)
+    monkeypatch.setattr(standby.Standby, "run", run)
 
 
 def write_letters(file, seed=0):

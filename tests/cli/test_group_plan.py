@@ -170,7 +170,7 @@ def test_the_command_that_advise_ends_in_founds_the_groups_swarm(home, tmp_path)
     assert "more text" in advised
     again = None, "text", home.folder.own_data().typed, str(words[1]), ["--people", "5"]
     with founding(here := Home(home.home)) as place:
-        assert choosing.choose(here, place, *again).apply(here).swarm == home.folder.swarm
+        assert choosing.choose(here, place, pytest.fail, *again).apply(here).swarm == home.folder.swarm
 
 
 @pytest.mark.parametrize(("limit", "size"), [("budget", 0.3 * GB), ("per_month", 9 * GB)])

@@ -79,6 +79,7 @@ HOW_TO_WATCH = "watch with `p2ptrain top`, add friends with `p2ptrain invite`; C
 @click.option("--upload", type=RATE, help="Upload limit for weights, for this run only.")
 @verbose_option(is_passed=True, also=", and every log message")
 @click.option("--started-by", default="", hidden=True, help="Service manager to show in `status`.")
+@click.option("--standby", is_flag=True, hidden=True, help="Draft a swarm for `start -d` first.")
 @pass_home
 def start(
     home: Home,
@@ -91,6 +92,7 @@ def start(
     upload: float | None,
     verbose: bool,
     started_by: str,
+    standby: bool,
     **options: Any,
 ) -> None:
     """Train in SWARM (default: the one joined last).
@@ -100,8 +102,14 @@ def start(
     text, it chooses the model's size, the run's length and the strategy, and prints that plan. Other files or
     another task switch to their swarm, and the current run is saved.
     """
+    from p2ptrain.cli.common.starting.spare import Spare
+    from p2ptrain.cli.common.starting.standby import Standby, stand_by
+
     if top:
         require_terminal()
+    spare = click.get_current_context().with_resource(Spare())
+    if standby:
+        swarm = stand_by(home, spare)
     if not started_by:  # a service also starts a server this way
         from p2ptrain.system.server_install import require_torch
 
@@ -122,6 +130,8 @@ def start(
 
         swarm = Menu(home, is_detached=detach or top).run().swarm.hex()
     task, device, yes = (options[name] for name in ("task", "device", "yes"))
+    flags = _daemons_flags(task, device, started_by, for_s, upload, paused)
+    daemon = click.get_current_context().with_resource(Standby(home, ["start", *flags]))
     publication, is_new = None, False
     if options["name"] is not None and not (swarm or _describes_swarm(options) or home.has_swarms()):
         from p2ptrain.cli.common.front_door import first_swarm
@@ -131,7 +141,10 @@ def start(
     elif _describes_swarm(options) or options["name"] is not None:
         from p2ptrain.cli.common.starting import preparing
 
-        swarm, publication, running, is_new = preparing.prepare(home, swarm, running, options, upload, _stop)
+        run = daemon.run if detach or top else spare.run
+        swarm, publication, running, is_new = preparing.prepare(
+            home, swarm, running, options, upload, _stop, run
+        )
     elif running is not None and swarm is not None:
         refuse_to_switch(running, find_swarm(home, swarm))
     elif running is not None and _has_joined_since(running, wanted := find_swarm(home, None)):
@@ -145,14 +158,10 @@ def start(
         _mention_changes(home, swarm, yes)
     if running is not None:
         _report_running(running, find_swarm(home, swarm))
+    elif daemon.is_waiting:
+        daemon.start(str(swarm))
     elif detach or top:
-        flags = {"--task": task, "--device": device, "--started-by": started_by or starter()}
-        flags["--for"] = None if for_s is None else f"{for_s:f}s"
-        flags["--upload"] = None if upload is None else f"{upload:.0f}"
-        args = ["start", *([swarm] if swarm else []), *(["--paused"] if paused else [])]
-        start_detached(
-            home, args + [word for name, value in flags.items() if value for word in (name, value)]
-        )
+        start_detached(home, ["start", *([swarm] if swarm else []), *flags])
     else:
         from p2ptrain.cli.common.starting.foreground import run_trainer_node
         from p2ptrain.cli.common.starting.run_options import StartOptions
@@ -160,12 +169,27 @@ def start(
         _publish(home, swarm, publication)  # the daemon pairs once it runs
         if not started_by:
             say(HOW_TO_WATCH if brevity.is_on() else UNTIL_CLOSED)
-        run_trainer_node(home, swarm, StartOptions(paused, task, for_s, device, upload, verbose, started_by))
+        run_options = StartOptions(paused, task, for_s, device, upload, verbose, started_by)
+        run_trainer_node(home, swarm, run_options, spare)
         return
     _publish(home, swarm, publication)
     if top:
         brevity.turn(on=False)  # `top` shows the whole output of the commands that it runs
         show_top(home)
+
+
+def _daemons_flags(
+    task: str | None,
+    device: str | None,
+    started_by: str,
+    for_s: float | None,
+    upload: float | None,
+    paused: bool,
+) -> list[str]:
+    flags = {"--task": task, "--device": device, "--started-by": started_by or starter()}
+    flags["--for"] = None if for_s is None else f"{for_s:f}s"
+    flags["--upload"] = None if upload is None else f"{upload:.0f}"
+    return ["--paused"] * paused + [word for name, value in flags.items() if value for word in (name, value)]
 
 
 def _may_ask(home: Home, options: dict[str, Any]) -> bool:

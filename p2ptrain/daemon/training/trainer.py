@@ -20,7 +20,7 @@ from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed, Staged, Trained, TrainerLost
 from p2ptrain.protocol.limits import GIB, MIB
-from p2ptrain.protocol.manifest import Manifest, read_settings
+from p2ptrain.protocol.manifest import SHARED, Manifest, read_settings
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, Seconds
 from p2ptrain.strategies.pipeline import protocol as pipeline
@@ -65,6 +65,12 @@ ResNet-20 a tenth of its time (measured). Every glibc version accepts 32 MiB. Wi
 reuse what each other has freed."""
 
 
+async def start_trainer(*arguments: str) -> asyncio.subprocess.Process:
+    """Start Python with these arguments, or raise OSError."""
+    environment = MALLOC_ENVIRONMENT | os.environ | {"PYTHONIOENCODING": "utf-8"}  # as the log is
+    return await start(sys.executable, *arguments, environment=environment)
+
+
 class TrainerProcess:
     """Keeps one trainer process running.
 
@@ -72,6 +78,7 @@ class TrainerProcess:
         setup: the first message to each process.
         feed: receives the replies meant for the node, and `TrainerLost`.
         log: receives messages for the user.
+        spare: a process that has drafted this swarm, and may be its first trainer.
 
     Attributes:
         devices: the model's devices, once reported.
@@ -90,8 +97,13 @@ class TrainerProcess:
     """
 
     def __init__(
-        self, setup: messages.Setup, feed: Callable[[Input], None], log: Callable[[str], None]
+        self,
+        setup: messages.Setup,
+        feed: Callable[[Input], None],
+        log: Callable[[str], None],
+        spare: asyncio.subprocess.Process | None = None,
     ) -> None:
+        self._spare = spare
         self.devices: tuple[messages.DeviceInfo, ...] = ()
         self.on_statement: Callable[[Statement], None] = lambda _: None
         self.warning = self.data_warning = self.activity = self._gpu = self._stalled = ""
@@ -237,6 +249,7 @@ class TrainerProcess:
     def unload(self) -> None:
         """Stop the process gracefully to free its memory, and start none until `wake`."""
         self._awake.clear()
+        kill(self._take_spare())
         if self.pid is None or self._unloading:
             return
         self._unloading = True
@@ -254,6 +267,7 @@ class TrainerProcess:
     async def quit(self) -> None:
         """Stop the process for good, once it has finished writing."""
         self._quitting = True
+        kill(self._take_spare())
         process = self._process
         if process is None or process.returncode is not None:
             return
@@ -285,10 +299,8 @@ class TrainerProcess:
         self._stderr_tail.clear()
         self._crash = messages.Crashed("")
         self._is_ready, self._pid = False, 0
-        command = sys.executable, *self.arguments
-        environment = MALLOC_ENVIRONMENT | os.environ | {"PYTHONIOENCODING": "utf-8"}  # as the log is
         try:
-            self._process = process = await start(*command, environment=environment)
+            self._process = process = self._take_spare() or await start_trainer(*self.arguments)
         except OSError as error:  # no memory for another process, or Python was updated
             return f"the trainer cannot be started: {error.strerror}"
         assert process.stdin is not None
@@ -317,6 +329,15 @@ class TrainerProcess:
             self._fail_pending("the trainer died before replying")
         self.memory_failures += code == KILLED and not (reason or self._unloading)
         return reason or self._describe_exit(code)
+
+    def _take_spare(self) -> asyncio.subprocess.Process | None:
+        """A limit on memory would count the plan's peak, and the plan's threads may still fetch shards."""
+        setup, spare, self._spare = self._setup, self._spare, None
+        is_apart = setup.memory or setup.split or setup.task_config.get("data") == SHARED
+        if spare is not None and spare.returncode is None and self.arguments == _ARGUMENTS and not is_apart:
+            return spare
+        kill(spare)
+        return None
 
     async def _kill_if_frozen(self) -> None:
         while True:

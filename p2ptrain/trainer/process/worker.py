@@ -390,13 +390,16 @@ def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerRepl
     return messages.BlobAccepted(blob)
 
 
-def main(before_reading: Callable[[messages.Setup], None] = lambda _: None) -> int:
+def main(
+    before_reading: Callable[[messages.Setup], None] = lambda _: None,
+    pipes: tuple[BinaryIO, BinaryIO] | None = None,
+) -> int:
     """Run a trainer for the daemon at the other end of stdin and stdout; return the exit code."""
     garbage.put_off()
     ignore_signals()
     power_throttling.opt_out()
     interruption.listen()
-    reading, writing = take_pipes()
+    reading, writing = pipes or take_pipes()
     send = partial(_send, writing)
     body = messages.read_body(reading)
     if body is None:

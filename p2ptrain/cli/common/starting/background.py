@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 import click
@@ -17,6 +18,8 @@ from p2ptrain.operations.home import daemon_status
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.system.polling import POLL_INTERVAL_S
 
+START_LOG = "start.log"
+
 START_TIMEOUT_S = 60.0
 """Most of this allows for importing packages from a slow disk."""
 
@@ -29,19 +32,33 @@ STARTUP_DISK_BYTES = 256 * 1024
 """Space for the files that a daemon writes before it first replies (guess)."""
 
 
+def launch(home: Home, args: list[str], **streams: Any) -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args, "--quiet"]
+    return subprocess.Popen(command, **streams, **DETACHED)
+
+
 def start_detached(home: Home, args: list[str]) -> None:
     """Run a command in the background and wait until its daemon replies."""
-    from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
+    with empty_log(home).open("wb") as log:
+        process = launch(home, args, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    wait_for_daemon(home, process)
 
-    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args, "--quiet"]
-    output = home.path / "start.log"
+
+def empty_log(home: Home) -> Path:
+    output = home.path / START_LOG
     try:  # check for a full disk here, because the daemon could not log that error
         output.write_bytes(bytes(STARTUP_DISK_BYTES))
     except OSError as error:
         output.unlink(missing_ok=True)
         raise OSError(error.errno, error.strerror, str(home.path)) from None
-    with output.open("wb") as log:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **DETACHED)
+    output.write_bytes(b"")
+    return output
+
+
+def wait_for_daemon(home: Home, process: subprocess.Popen[bytes]) -> None:
+    from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
+
+    output = home.path / START_LOG
     with waiting("starting"):
         try:
             status = _first_answer(home, process)

@@ -1,6 +1,5 @@
 """Chooses the swarm that the options of `start` mean, and runs `swarm create` if there is none."""
 
-import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 from p2ptrain.cli.common.consent import ask_about
 from p2ptrain.cli.common.front_door.first_swarm import HOW_TO_MEET
 from p2ptrain.cli.common.output import warn
+from p2ptrain.cli.common.starting.spare import Run
 from p2ptrain.display import brevity
 from p2ptrain.home.config import Config
 from p2ptrain.home.home import Home
@@ -58,6 +58,7 @@ class Choice:
 def choose(
     home: Home,
     place: Path,
+    run: Run,
     swarm: str | None,
     task: str | None,
     settings: tuple[str, ...],
@@ -68,8 +69,8 @@ def choose(
 ) -> Choice:
     """Choose the swarm to start. The same options resume a swarm; different ones draft a new one in `place`.
 
-    `creating` holds further options for `swarm create`. Without `strategy`, any will do. A new swarm gets
-    `name`, or one after its task.
+    `run` runs `swarm create`, and `creating` holds further options for it. Without `strategy`, any will do.
+    A new swarm gets `name`, or one after its task.
 
     Raises:
         ConfigError: the settings or the data do not fit the swarm.
@@ -86,7 +87,9 @@ def choose(
         latest = max(matches, key=lambda other: other.record().joined_at, default=None)
         named = [f"--strategy={strategy}"] if strategy else []
         if latest is None:
-            return Choice(_draft(home, place, task, settings, path, [*creating, *named], name), is_new=True)
+            return Choice(
+                _draft(home, place, run, task, settings, path, [*creating, *named], name), is_new=True
+            )
         folder = latest
     elif swarm is None and not swarms.all():
         raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
@@ -124,6 +127,7 @@ def _check_and_ask(home: Home, folder: SwarmFolder, path: str, *, yes: bool) -> 
 def _draft(
     home: Home,
     place: Path,
+    run: Run,
     task: str,
     settings: tuple[str, ...],
     path: str,
@@ -137,14 +141,12 @@ def _draft(
     if SHARING in settings and task in SENT and not mix.is_on_hub(path):
         confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
         args.append("--agreed")
-    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args]
-    piped = None if sys.stderr is sys.__stderr__ else subprocess.PIPE
-    done = subprocess.run([*command, *(f"--set={pair}" for pair in settings)], stderr=piped, check=False)
-    for line in (done.stderr or b"").decode(errors="replace").splitlines():
+    done = run(["--home", str(home.path), *args, *(f"--set={pair}" for pair in settings)])
+    for line in done.said.splitlines():
         if not brevity.is_repeated(line):
             sys.stderr.write(f"{brevity.fitted(line)}\n")
-    if done.returncode:
-        raise click.exceptions.Exit(done.returncode)
+    if done.code:
+        raise click.exceptions.Exit(done.code)
     return Swarms(place).find(None)
 
 

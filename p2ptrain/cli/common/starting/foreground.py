@@ -17,6 +17,7 @@ from p2ptrain.cli.common.output import is_live, is_quiet, warn
 from p2ptrain.cli.common.progress import status_line_hidden, waiting
 from p2ptrain.cli.common.starting.ending import told_when_finished
 from p2ptrain.cli.common.starting.run_options import StartOptions, check_task, overridden
+from p2ptrain.cli.common.starting.spare import Spare
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.doctor.computer import certificate
@@ -28,6 +29,7 @@ from p2ptrain.daemon.public.unpaired import (
     with_overrides,
 )
 from p2ptrain.daemon.reporting.logs import logging_to
+from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.display import brevity, formatting, scores
 from p2ptrain.display.progress import TEXT_TASKS, quality
 from p2ptrain.home.config import Config, load_config, stays_awake
@@ -60,7 +62,9 @@ class BootstrapOptions(Struct, frozen=True):
     page: dict[str, Any]
 
 
-def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> None:
+def run_trainer_node(
+    home: Home, swarm: str | None, options: StartOptions, spare: Spare | None = None
+) -> None:
     """Train until stopped. A service runs a server instead, if that is what the user ran last."""
     if options.started_by in SERVICE_MANAGERS and unpaired_options(home):
         run_unpaired_server(home, options.started_by)
@@ -89,7 +93,7 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
         save_unpaired(home, None)
         return folder
 
-    _run_locked(home, config, choose, StartMode.PAUSED if options.paused else StartMode.TRAIN, options)
+    _run_locked(home, config, choose, StartMode.PAUSED if options.paused else StartMode.TRAIN, options, spare)
 
 
 def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = "") -> None:
@@ -141,14 +145,19 @@ def _last_bootstrap(home: Home) -> BootstrapOptions | None:
 
 
 def _run_locked(
-    home: Home, config: Config, choose: Callable[[], SwarmFolder], mode: StartMode, options: StartOptions
+    home: Home,
+    config: Config,
+    choose: Callable[[], SwarmFolder],
+    mode: StartMode,
+    options: StartOptions,
+    spare: Spare | None = None,
 ) -> None:
     try:
         with lock_home(home):
             folder = choose()
             allow_local_import(folder.manifest().strategy)
-            with logging_to(home.log, console=_console_level(options.verbose)):
-                asyncio.run(_run(home, folder, config, mode, options))
+            with logging_to(home.log, console=_console_level(options.verbose)), spare or Spare() as spare:
+                spare.runner.run(_run(home, folder, config, mode, options, spare))
     except AlreadyRunningError:
         warn("already running; nothing to do")
 
@@ -160,13 +169,14 @@ def _console_level(verbose: bool) -> int:
 
 
 async def _run(
-    home: Home, folder: SwarmFolder, config: Config, mode: StartMode, options: StartOptions
+    home: Home, folder: SwarmFolder, config: Config, mode: StartMode, options: StartOptions, spare: Spare
 ) -> None:
     make = partial(
         Daemon,
         home,
         folder,
         started_by=options.started_by or starter(),
+        trainer=lambda *given: TrainerProcess(*given, spare.take()),
         objection=partial(objection, folder),
     )
     daemon = make(config, mode)

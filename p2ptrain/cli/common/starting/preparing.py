@@ -14,6 +14,7 @@ from p2ptrain.cli.common.front_door import first_swarm
 from p2ptrain.cli.common.output import say, warn
 from p2ptrain.cli.common.starting.choosing import Choice, choose
 from p2ptrain.cli.common.starting.run_options import StartOptions, check_options
+from p2ptrain.cli.common.starting.spare import Run
 from p2ptrain.control.api import Status
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import OwnData, SwarmFolder
@@ -45,13 +46,14 @@ def prepare(
     options: dict[str, Any],
     upload: float | None,
     stop: Callable[[], None],
+    run: Run,
 ) -> Prepared:
     """Raises P2PTrainError or click.Abort. `stop` ends the daemon that is `running`, for a switch."""
     aim = {name: int(options[name]) for name in ("steps", "tokens") if options[name] is not None}
     if len(aim) > 1:
         raise click.UsageError("give --steps or --tokens, not both.")
     with founding(home) as place:
-        choice = _choose(home, place, swarm, options, aim)
+        choice = _choose(home, place, run, swarm, options, aim)
         folder = choice.folder
         if not choice.is_new:
             frontend.current().turn_to(folder)
@@ -90,7 +92,7 @@ def prepare(
 
 
 def _choose(
-    home: Home, place: Path, swarm: str | None, options: dict[str, Any], aim: dict[str, int]
+    home: Home, place: Path, run: Run, swarm: str | None, options: dict[str, Any], aim: dict[str, int]
 ) -> Choice:
     task, data, device = options["task"], options["data"], options["device"]
     if not (swarm or home.has_swarms() or task or data or options["task_set"]):
@@ -106,7 +108,7 @@ def _choose(
         creating.append("--with-server")
     if device:
         creating.append(f"--device={device}")
-    return choose(home, place, swarm, task, typed, data, creating, options["strategy"], name)
+    return choose(home, place, run, swarm, task, typed, data, creating, options["strategy"], name)
 
 
 def _say_what_stays(folder: SwarmFolder, options: dict[str, Any]) -> None:
