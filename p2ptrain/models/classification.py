@@ -13,7 +13,7 @@ from torch.nn.functional import interpolate, pad
 from torch.utils.data import Dataset, TensorDataset
 
 from p2ptrain.data.loaders import files
-from p2ptrain.data.loaders.images import decode
+from p2ptrain.data.loaders.images import FILE_BYTES_MAX, decode
 from p2ptrain.models import images as models
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.trainer.data.folders import parse_path
@@ -33,7 +33,6 @@ SHADES = " .:-=+*#%@"
 
 ASCII_ART_WIDTH = 32
 TOP_K = 3
-FILE_BYTES_MAX = 64 * 1024 * 1024
 
 SHIFT_DIVISOR = 8
 """Augmentation shifts an image by up to an eighth of its side: 4 pixels of 32 (He 2015)."""

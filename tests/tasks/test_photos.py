@@ -19,10 +19,11 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks.pictures import classifier
 from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.pictures.classes import near_name
-from p2ptrain.tasks.pictures.config import Preprocessing
+from p2ptrain.tasks.pictures.config import Preprocessing, side_of
 from p2ptrain.tasks.pictures.cutting import Cut
 from p2ptrain.tasks.pictures.index import find_pictures
-from p2ptrain.tasks.pictures.reading import load_picture
+from p2ptrain.tasks.pictures.reading import load_square
+from p2ptrain.tasks.pictures.squares import load_picture
 from p2ptrain.trainer import export_files, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
@@ -235,3 +236,20 @@ def test_a_picture_passes_the_model_again_only_if_either_has_changed(photos, tmp
 )
 def test_another_spelling_of_a_class_is_recognised(name, near):
     assert near_name(name, ["plastic", "box", "café", "Tin can", "cat", "kind 1", "🐈"]) == near
+
+
+def test_a_large_photo_is_decoded_once_for_its_thumbnail_and_its_square(tmp_path, monkeypatch):
+    rng, opened, decodes = np.random.default_rng(0), images._as_displayed, []
+    for at in range(12):
+        (folder := tmp_path / "photos" / "ab"[at % 2]).mkdir(parents=True, exist_ok=True)
+        Image.fromarray(rng.integers(0, 256, (60, 80, 3), np.uint8)).save(folder / f"{at}.png")
+    folders.set_user_data(str(tmp_path / "photos"))
+    swarm_files.use(tmp_path / "files")
+    monkeypatch.setattr(images, "_as_displayed", lambda *given: decodes.append(1) or opened(*given))
+    cfg = pictures_task.task.configure({"size": 16})
+    examples = pictures_task.data(cfg, "all")
+    first = [examples[at][0] for at in range(12)]
+    assert len(decodes) == 12
+    squares = [load_square(file, side_of(cfg)) for file, *_ in find_pictures(cfg)]
+    assert len(decodes) == 24
+    assert all(map(torch.equal, first, squares, strict=True))

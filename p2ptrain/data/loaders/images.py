@@ -26,6 +26,7 @@ Bytes = npt.NDArray[np.uint8]
 
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
 SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", *phones.SUFFIXES)
+FILE_BYTES_MAX = 64 * 1024 * 1024
 RESIZE_HINT = "make the image smaller"
 EXIF_TRANSPOSES = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
@@ -100,7 +101,11 @@ def time_of(content: IO[bytes]) -> float:
 def thumbnail(file: Path, side: int) -> bytes:
     """Return a picture in grey, squeezed to a square. Raises as `size_of` does."""
     with file.open("rb") as content, _opened(content, side) as image:
-        return _as_displayed(image, side).convert("L").resize((side, side), Image.Resampling.BOX).tobytes()
+        return squeezed(_as_displayed(image, side), side)
+
+
+def squeezed(image: Image.Image, side: int) -> bytes:
+    return image.convert("L").resize((side, side), Image.Resampling.BOX).tobytes()
 
 
 def _orientation(image: Image.Image) -> int:

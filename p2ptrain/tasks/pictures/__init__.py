@@ -4,12 +4,13 @@ Each file imports only those above it.
 
     settings    config.py       the settings of the task, and the format of the model's pictures
 
-    read        headers.py      each file's key and time, cached
+    read        cutting.py      the part of a picture that a pretrained model sees
+                squares.py      that part, decoded once
+                headers.py      each file's key and time, cached
                 cells.py        the search for near points among many
                 likeness.py     thumbnails, and the edited copies that they show
                 bursts.py       the shots that belong together
                 index.py        each picture's class and split, from its folders
-                cutting.py      the part of a picture that a pretrained model sees
                 reading.py      a picture's pixels
 
     describe    classes.py      a member's classes beside the swarm's

@@ -48,9 +48,8 @@ def is_solvable(net: Any, pictures: Tensor) -> bool:
     layer = net.get_classifier()
     if not isinstance(layer, nn.Linear | nn.Conv2d) or layer.bias is None:
         return False
-    weight, found = layer.weight.detach().flatten(1).double(), features(net, pictures)
+    weight, (scores, found) = layer.weight.detach().flatten(1).double(), scores_and_features(net, pictures)
     if not found.shape[1] == weight.shape[1] <= FEATURES_MAX:
         return False
-    with evaluating(net):
-        scores = net(pictures).double()
-        return torch.allclose(scores, found @ weight.T + layer.bias.double(), rtol=1e-2, atol=1e-3)
+    expected = found @ weight.T + layer.bias.detach().double()
+    return torch.allclose(scores.double(), expected, rtol=1e-2, atol=1e-3)

@@ -19,7 +19,8 @@ from p2ptrain.tasks.pictures.classes import compare
 from p2ptrain.tasks.pictures.config import Config, side_of
 from p2ptrain.tasks.pictures.cutting import cut_of
 from p2ptrain.tasks.pictures.index import ImageIndex, album_of
-from p2ptrain.tasks.pictures.reading import ImageFolder, load_picture
+from p2ptrain.tasks.pictures.reading import ImageFolder
+from p2ptrain.tasks.pictures.squares import load_picture
 
 VALIDATION_MAX, TEST_MAX = 256, 2048
 

@@ -38,7 +38,7 @@ class PictureHead:
         return list(classifier.layer_of(net).parameters())
 
     def is_solvable(self, net: nn.Module) -> bool:
-        return classifier.is_solvable(net, self.prepare(self._made_up()))
+        return classifier.is_solvable(net, self.prepare(self._made_up()[:2]))
 
     def summarise(self, net: nn.Module) -> Generator[float, None, tuple[bytes, int] | None]:
         pictures = self.pictures()

@@ -4,6 +4,7 @@ import hashlib
 import os
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -17,13 +18,16 @@ from p2ptrain.data.sources.groups import Groups, described
 from p2ptrain.data.sources.ledger import Ledger
 from p2ptrain.data.sources.reading_report import ReadingReport, listed, notify
 from p2ptrain.data.sources.splits import TRAIN, split_named
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.pictures import bursts
 from p2ptrain.tasks.pictures.bursts import Shot
-from p2ptrain.tasks.pictures.config import Config
+from p2ptrain.tasks.pictures.config import Config, side_of
+from p2ptrain.tasks.pictures.cutting import cut_of
 from p2ptrain.tasks.pictures.headers import Header, Headers
 from p2ptrain.tasks.pictures.likeness import Thumbnails
+from p2ptrain.tasks.pictures.squares import Square
+from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import folders
 
@@ -54,6 +58,7 @@ class Rules(NamedTuple):
     holds_groups: bool = True
     is_whole: bool = False
     reads_phones: bool = True
+    square: Square | None = None
 
 
 def find(root: Path, *, by_name: bool = True) -> ImageIndex:
@@ -162,7 +167,7 @@ def _divided(
     rules: Rules,
 ) -> Division:
     """Return the splits that count: by bursts, and as the ledger has them."""
-    thumbnails = Thumbnails(root, [one.file for one in shots], lasting)
+    thumbnails = Thumbnails(root, [one.file for one in shots], lasting, rules.square)
     of_class = {name: splits.key_of(os.fsencode(name.casefold())) for name in {one.name for one in shots}}
     classes = np.array([of_class[one.name] for one in shots])
 
@@ -273,8 +278,30 @@ def rules_of(cfg: Config, *, is_whole: bool = False) -> Rules:
     return Rules(cfg.splits, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones)
 
 
-def album_of(cfg: Config, root: Path | None = None, *, is_whole: bool = False) -> Album:
-    return _album(root or folders.user_data(), rules_of(cfg, is_whole=is_whole))
+def album_of(
+    cfg: Config, root: Path | None = None, *, is_whole: bool = False, read_as: Config | None = None
+) -> Album:
+    """`read_as` has the complete settings, if `cfg` has only the founder's."""
+    rules = rules_of(cfg, is_whole=is_whole)._replace(square=_square_of(read_as or cfg))
+    return _album(root or folders.user_data(), rules)
+
+
+def _square_of(cfg: Config) -> Square | None:
+    """Whoever joins lacks the schema. Members with the same files need the founder's very thumbnails."""
+    with suppress(ManifestError):
+        if cfg.data == "own" and swarm_files.current().has(cfg.schema):
+            return Square(side_of(cfg), cut_of(cfg))
+    return None
+
+
+def has_classes(root: Path) -> bool:
+    """Return whether a folder looks usable by its names alone."""
+    parents = Counter[str]()
+    for name in files.walk_names(root):
+        parents[os.path.dirname(name)] += name.lower().endswith(images.SUFFIXES)
+        if len(+parents) > 1 and parents.total() >= IMAGES_MIN:
+            return True
+    return False
 
 
 def digest(index: ImageIndex) -> str:

@@ -16,7 +16,7 @@ from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.summaries import FEATURES_MAX
 from p2ptrain.tasks.pictures.classes import class_settings, small_classes, small_warning
 from p2ptrain.tasks.pictures.config import EDITION, Config, Preprocessing
-from p2ptrain.tasks.pictures.index import LAYOUT_HINT, ImageIndex, album_of, digest
+from p2ptrain.tasks.pictures.index import LAYOUT_HINT, ImageIndex, album_of, digest, has_classes
 from p2ptrain.tasks.pictures.pretrained import format_of
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
@@ -29,28 +29,21 @@ TUNING_RATE = 1e-4
 def inspect(cfg: Config) -> Settings:
     """Read the founder's pictures, and return the settings that every member gets."""
     root = hub_files.download_pictures(cfg.source, str(cfg.subset)) if cfg.source else folders.user_data()
-    index, groups, caveats = album_of(cfg, root)
+    # A hopeless folder is refused before a download. Otherwise photos are decoded as the model needs them.
+    early = _format(cfg) if has_classes(root) else {}
+    index, groups, caveats = album_of(cfg, root, read_as=replace(cfg, **early))
     for caveat in caveats:
         notify(caveat)
     counts = Counter(name for _, name, _ in index)
     names = with_names(sorted(counts), typed_classes(cfg.classes))
     if len(names) < 2:
         raise ConfigError(f"{root} has only one class: {listed(counts)}", LAYOUT_HINT)
-    found: dict[str, Any] = {"edition": EDITION} if cfg.has_second_edition else {}
-    preprocessing, size = Preprocessing(), cfg.size or 64
-    if cfg.model:
-        check_installed("timm")
-        found |= base_model.pin(cfg)
-        preprocessing, size = format_of(replace(cfg, **found))
+    found = early or _format(cfg)
+    size = found["size"]
     counted = listed(f"{one} ({counts[one]})" for one in names)
     notify(f"{len(index):,} images in {len(names)} classes: {counted}")
     detail(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
-    found |= {
-        "schema": swarm_files.current().put_json(preprocessing),
-        **class_settings(names, size),
-        "size": size,
-        "digest": digest(index) if cfg.data == "same" else "",
-    }
+    found |= class_settings(names, size) | {"digest": digest(index) if cfg.data == "same" else ""}
     found |= cfg.pinned_groups("both", are_held=bool(groups))
     if cfg.head != "trained":
         found["head"] = _choose_head(replace(cfg, **found), index)
@@ -61,6 +54,17 @@ def inspect(cfg: Config) -> Settings:
 
         found |= share(replace(cfg, **found), index)
     return found
+
+
+def _format(cfg: Config) -> dict[str, Any]:
+    """Pin the model, if there is one, and return the settings that say how it takes its pictures."""
+    found: dict[str, Any] = {"edition": EDITION} if cfg.has_second_edition else {}
+    preprocessing, size = Preprocessing(), cfg.size or 64
+    if cfg.model:
+        check_installed("timm")
+        found |= base_model.pin(cfg)
+        preprocessing, size = format_of(replace(cfg, **found))
+    return found | {"schema": swarm_files.current().put_json(preprocessing), "size": size}
 
 
 def _choose_head(cfg: Config, index: ImageIndex) -> str:

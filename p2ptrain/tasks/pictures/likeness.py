@@ -12,14 +12,16 @@ import numpy as np
 from p2ptrain.data.loaders import images
 from p2ptrain.data.sources.dividing import Likeness
 from p2ptrain.data.sources.splits import Numbers
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.system import caches
 from p2ptrain.tasks.pictures.cells import Cells, asking, blocks
 from p2ptrain.tasks.pictures.headers import cache_file
+from p2ptrain.tasks.pictures.squares import Square
 from p2ptrain.trainer.activity import doing
 
 SIDE = 12
 STORED_MAX = 1024
-THREADS, BLOCK, VIEWS = 4, 8192, 8
+THREADS, PARTS, BLOCK, VIEWS = 4, 100, 8192, 8
 
 COMPARISONS = 9000
 """The search makes about so many for each picture. With up to 1,000 old or new ones, it misses no pair."""
@@ -39,9 +41,15 @@ nearest picture. Unrelated photos are about 1.3 apart, and a saved or resized on
 
 
 class Thumbnails:
-    """Those of some files, each made when it is first asked for. `keys` name them in the cache."""
+    """Those of some files, each made when it is first asked for. `keys` name them in the cache.
 
-    def __init__(self, root: Path, pictures: Sequence[Path], keys: Numbers) -> None:
+    `square` is how the pictures are about to be read, if that is known.
+    """
+
+    def __init__(
+        self, root: Path, pictures: Sequence[Path], keys: Numbers, square: Square | None = None
+    ) -> None:
+        self._square = square
         self._pictures, self._keys = pictures, keys.tolist()
         self._file = cache_file(root, ".thumbs")
         self._made: dict[int, bytes] = {}
@@ -58,21 +66,25 @@ class Thumbnails:
         """Return uint8 of shape (pictures, `SIDE` squared). One that cannot be read is black."""
         lacking = [at for at in some if self._keys[at] not in self._made]
         if len(lacking) <= THREADS:
-            self._made |= {self._keys[at]: self._make(at) for at in lacking}
+            self._make_all(lacking)
         else:
-            with (
-                doing("comparing the pictures", len(lacking)) as activity,
-                ThreadPoolExecutor(THREADS) as pool,
-            ):
-                for activity.done, made in enumerate(pool.map(self._make, lacking)):
-                    self._made[self._keys[lacking[int(activity.done)]]] = made
+            parts = np.array_split(lacking, min(len(lacking), PARTS))  # a job for each would cost as much
+            with doing("comparing the pictures", len(parts)) as activity, ThreadPoolExecutor(THREADS) as pool:
+                for activity.done, _ in enumerate(pool.map(self._make_all, parts)):
+                    pass
         joined = b"".join(self._made[self._keys[at]] for at in some)
         return np.frombuffer(joined, np.uint8).reshape(-1, SIDE * SIDE)
 
-    def _make(self, at: int) -> bytes:
+    def _make_all(self, some: Any) -> None:
+        for at in some:
+            self._made[self._keys[at]] = self._make(self._pictures[at])
+
+    def _make(self, file: Path) -> bytes:
         try:
-            return images.thumbnail(self._pictures[at], SIDE)
-        except OSError, ValueError:  # training names it
+            if self._square and self._square.is_slow(file):
+                return self._square.thumbnail(file, SIDE)
+            return images.thumbnail(file, SIDE)
+        except OSError, ValueError, ConfigError:  # training names it
             return bytes(SIDE * SIDE)
 
     def save(self) -> None:

@@ -4,21 +4,19 @@ import hashlib
 import os
 import time
 from contextlib import suppress
-from math import prod
 from pathlib import Path
 
 import numpy as np
 import torch
-from PIL import Image
 from torch import Tensor
 from torch.utils.data import Dataset
 
 from p2ptrain.data.loaders import files, images
 from p2ptrain.data.shards import tensors
 from p2ptrain.data.sources.reading_report import notify
-from p2ptrain.models.classification import FILE_BYTES_MAX
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.pictures.cutting import Cut
+from p2ptrain.tasks.pictures.squares import Square
 from p2ptrain.trainer import activity
 
 AWAY_S, POLL_S = 10.0, 0.2
@@ -27,14 +25,7 @@ AWAY_S, POLL_S = 10.0, 0.2
 
 def load_square(file: Path, side: int, cut: Cut | None = None) -> Tensor:
     """Crop and resize an image to uint8 of shape (3, side, side). Raises ConfigError."""
-    picture = load_picture(file, side)
-    return tensors.to_square(cut.square(picture, side) if cut else picture, side)
-
-
-def load_picture(file: Path, side: int) -> Image.Image:
-    content = files.read(file, bytes_max=FILE_BYTES_MAX)
-    with files.reading(file):
-        return images.displayed(content, 3, side)
+    return tensors.to_square(Square(side, cut).load(file), side)
 
 
 class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
@@ -104,8 +95,7 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
     def _pixels(self, at: int) -> Tensor:
         file, shape = self._files[at], (3, self._side, self._side)
         with files.reading(file):
-            is_slow = file.stat().st_size > prod(shape)  # a smaller file is quick to decode
-            cache_file = self.cache_file(at) if is_slow else None
+            cache_file = self.cache_file(at) if Square(self._side).is_slow(file) else None
         if cache_file is None:
             return load_square(file, self._side, self._cut)
         if (cached := images.load_cached(cache_file, shape)) is not None:
