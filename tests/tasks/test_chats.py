@@ -9,7 +9,7 @@ import torch
 
 from p2ptrain.data.tokens import examples
 from p2ptrain.models import packing
-from p2ptrain.models.chats import adapters, comparing, rehearsal
+from p2ptrain.models.chats import adapters, comparing, rehearsal, replies
 from p2ptrain.protocol.effects import Evaluate, Solve, Split, Summarise, Train
 from p2ptrain.protocol.scorecard import LEARNT
 from p2ptrain.protocol.summaries import adapter_bytes_max
@@ -127,6 +127,18 @@ def test_a_shared_start_is_computed_once_with_the_same_loss_and_gradient(tmp_pat
     net.get_base_model().takes_masks = False
     torch.testing.assert_close(quick, measured(), rtol=1e-3, atol=1e-4)
     assert (lengths[0] < 0.8 * lengths[1]) == (name != "gemma2")  # it has a sliding window
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_prompts_that_begin_alike_get_the_replies_that_each_would_get(tmp_path, name):
+    cfg, rng = tuning(tmp_path, talks(), MODELS[name]), Random(0)
+    net, read = disturbed(cfg), []
+    start = [rng.randrange(10, 200) for _ in range(20)]
+    prompts = [start + [rng.randrange(10, 200) for _ in range(count)] for count in (1, 5, 2, 9)]
+    singly = [replies.continued(net, cfg, [one], 6)[0] for one in prompts]
+    net.get_input_embeddings().register_forward_pre_hook(lambda _, given: read.append(given[0].numel()))
+    assert replies.continued(net, cfg, prompts, 6) == singly
+    assert (sum(read) < len(prompts) * (len(start) + 9)) == net.takes_masks
 
 
 def test_the_bases_chats_change_the_gradient_however_a_batch_is_split_and_not_the_loss(tmp_path, monkeypatch):

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
-import torch
 from msgspec import Struct
 
 from p2ptrain.data import vocabulary
@@ -59,9 +58,9 @@ def compare(net: Any, cfg: Config, examples: list[Example]) -> Comparison:
     general = [tokens_of(cfg, asking(cfg, one)) for one in GENERAL]
     prompts = [prompt for prompt, _ in own]
     with _base_of(net, cfg) as base:
-        base_general = continued(base, cfg, general, REPLY_TOKENS)
-        base_own = continued(base, cfg, prompts, REPLY_TOKENS) if prompts else []
-    drifts = [_drift(net, prompt, reply) for prompt, reply in zip(general, base_general, strict=True)]
+        of_base = continued(base, cfg, general + prompts, REPLY_TOKENS)
+    base_general, base_own = of_base[: len(general)], of_base[len(general) :]
+    drifts = _drifts(net, general, base_general)
     worst = int(np.argmax(drifts))
     said = continued(net, cfg, [*prompts, general[worst]], REPLY_TOKENS)
 
@@ -99,8 +98,11 @@ def _question(cfg: Config, prompt: str) -> str:
     return prompt.removeprefix(before).removesuffix(after)
 
 
-def _drift(net: Any, prompt: Tokens, reply: Tokens) -> float:
-    example = example_of(np.array([~one for one in prompt] + reply), 1)
-    batch = {name: torch.as_tensor(one)[None].to(net.device) for name, one in example.items()}
+def _drifts(net: Any, prompts: list[Tokens], replies: list[Tokens]) -> list[float]:
+    chats = ([~one for one in prompt] + reply for prompt, reply in zip(prompts, replies, strict=True))
+    batch: Any = packing.collate([example_of(np.array(one), 1) for one in chats])
     with evaluating(net):
-        return 1 - float(packing.loss(net, batch)[1]["accuracy"])
+        accuracies = packing.loss(net, {name: one.to(net.device) for name, one in batch.items()})[1][
+            "accuracy"
+        ]
+    return [1 - one for one in accuracies.tolist()]

@@ -24,7 +24,9 @@ from p2ptrain.trainer.activity import doing
 OPENINGS = ("What", "Who", "How", "Why", "Where", "Which", "Can", "Tell", "Write", "Name", "Is", "Explain")
 
 COUNT = 96
-AT_ONCE = 24
+AT_ONCE, SMALL_BYTES = 24, 10**9
+"""A base of up to that size writes all chats at once, which is quicker. A larger one may lack the room."""
+
 QUESTION_TOKENS, REPLY_TOKENS = 16, 24
 """The start of a reply is what tuning wrecks first."""
 
@@ -47,11 +49,11 @@ def supply(net: Any, cfg: Config, examples: Any) -> None:
 def _invented(net: Any, cfg: Config) -> list[Tokens]:
     """Return chats as `examples.py` stores them. A reply that is cut short has no end, and teaches none."""
     chats = list[Tokens]()
-    openings = cycle(OPENINGS)
+    openings, at_once = cycle(OPENINGS), COUNT if cfg.base_bytes <= SMALL_BYTES else AT_ONCE
     torch.manual_seed(0)
     with doing("letting the base model write chats to rehearse", COUNT) as activity:
-        for activity.done in range(0, COUNT, AT_ONCE):
-            questions = _questions(net, cfg, list(islice(openings, AT_ONCE)))
+        for activity.done in range(0, COUNT, at_once):
+            questions = _questions(net, cfg, list(islice(openings, at_once)))
             prompts = [tokens_of(cfg, asking(cfg, one)) for one in questions]
             replies = continued(net, cfg, prompts, REPLY_TOKENS)
             chats += [

@@ -1,5 +1,6 @@
 """Lets a language model of transformers go on from several prompts at once."""
 
+from itertools import takewhile
 from typing import Any
 
 import torch
@@ -10,6 +11,7 @@ from p2ptrain.data.config import Config
 from p2ptrain.data.records.kinds import Conversation
 from p2ptrain.data.tokens.template import render
 from p2ptrain.trainer import sampling
+from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.weights.evaluate import evaluating
 
 TOP_K = 50
@@ -42,14 +44,18 @@ def continued(
     stops = sampling.stop_tokens(net, end)
 
     def padded(rows: list[Tokens]) -> torch.Tensor:
-        return pad_sequence(list(map(torch.tensor, rows)), batch_first=True, padding_side="left").to(
-            net.device
+        whole = torch.tensor([one[:shared] for one in rows], dtype=torch.int64)
+        own = pad_sequence(
+            [torch.tensor(one[shared:]) for one in rows], batch_first=True, padding_side="left"
         )
+        return torch.cat([whole, own], 1).to(net.device)
 
-    given = padded(prompts)
     with evaluating(net):
+        shared, cache = _common_start(net, prompts)
+        given = padded(prompts)
         written = net.generate(
             input_ids=given,
+            **({"cache": cache} if shared else {}),
             attention_mask=padded([[1] * len(one) for one in prompts]),
             max_new_tokens=most,
             do_sample=is_drawn,
@@ -60,6 +66,25 @@ def continued(
             **({"temperature": 1.0, "top_k": TOP_K, "top_p": 1.0} if is_drawn else {}),
         )
     return [_until_stop(one, stops) for one in written[:, given.shape[1] :].tolist()]
+
+
+def _common_start(net: Any, prompts: list[Tokens]) -> tuple[int, Any]:
+    """Read once what all prompts begin with, such as a system message. Return its length and its cache.
+
+    The padding then follows it, which only plain attention can skip: a window or a state would count it.
+    """
+    columns = zip(*(one[:-1] for one in prompts), strict=False)
+    start = [one[0] for one in takewhile(lambda column: len(set(column)) == 1, columns)]
+    cache_utils = require("transformers.cache_utils")
+    cache = cache_utils.DynamicCache(config=net.config)
+    is_plain = cache.layers and all(type(one) is cache_utils.DynamicLayer for one in cache.layers)
+    if len(prompts) == 1 or not (start and is_plain and getattr(net, "takes_masks", False)):
+        return 0, None
+    net.get_decoder()(input_ids=torch.tensor([start], device=net.device), cache=cache, use_cache=True)
+    if cache.get_seq_length() != len(start):  # the model has a cache of its own
+        return 0, None
+    cache.batch_repeat_interleave(len(prompts))
+    return len(start), cache
 
 
 def _until_stop(tokens: Tokens, stops: list[int]) -> Tokens:
