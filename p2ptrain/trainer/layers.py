@@ -7,7 +7,7 @@ belong to the layer before them.
 
 import operator
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import copy
 from functools import cached_property
 from itertools import pairwise
@@ -260,6 +260,26 @@ class LayerChain:
         return tuple(
             Layer(one.ranges, float(cost or one.cost)) for one, cost in zip(self.counted, costs, strict=True)
         )
+
+    def sketch(self) -> tuple[list[float], list[torch.Size]]:
+        """Return each layer's rough cost and its output shape at once, for advice. This changes statistics.
+
+        The cost counts only the products of linear layers and convolutions, or else the layer's values.
+        """
+        costs, shapes, x = [one.cost for one in self.counted], [], self._example
+
+        def count(module: Any, _: object, output: Tensor) -> None:
+            products.append(6.0 * output.numel() * module.weight[0].numel())
+
+        with ExitStack() as hooks, torch.no_grad():
+            for module in self._net.modules():
+                if isinstance(module, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d):
+                    hooks.enter_context(module.register_forward_hook(count))
+            for at, piece in enumerate(self.pieces if x is not None else ()):
+                products: list[float] = []
+                shapes.append(getattr(x := piece(x), "shape", torch.Size()))
+                costs[at] = sum(products) or costs[at]
+        return costs, shapes
 
     @property
     def shapes(self) -> list[torch.Size]:

@@ -35,7 +35,7 @@ from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 
-ENOUGH_S: Seconds = 0.4
+ENOUGH_S: Seconds = 0.25
 """Quick steps are timed well enough in this time."""
 
 SLICE_S = 0.25
@@ -157,7 +157,7 @@ class TaskCost(Struct, frozen=True, kw_only=True):
     """The measured cost of a task on a device.
 
     weights_bytes: the encoded size of one set of weights.
-    layers: FLOPs per layer. A single entry means that the model cannot be split.
+    layers: roughly the FLOPs of each. A single entry means that the model cannot be split.
     activation_bytes: the largest hidden layer output for one batch; 0 if unknown.
     memory_bytes: weights, gradient and optimiser state, without activations.
     fits: whether the device has that much memory.
@@ -186,8 +186,10 @@ def measure(setup: Setup, seconds: Seconds) -> TaskCost:
     parts = run.parts
     assert isinstance(parts.trainer, Trainer)
     chain, spec = parts.trainer.chain, parts.trainer.vector.spec
+    with parts.randomness.borrowed(), user_code("training fails"):
+        costs, shapes = chain.sketch()
     batch_size = last.samples // last.step
-    widest = max((math.prod(shape[1:]) for shape in chain.shapes[:-1]), default=0)
+    widest = max((math.prod(shape[1:]) for shape in shapes[:-1]), default=0)
     memory = COPIES * F32_BYTES * spec.count + sum(one.nbytes for one in parts.trainer.vector.frozen.values())
     available = free_bytes(parts.device) if parts.device.type == "cuda" else machine.memory().total
     return TaskCost(
@@ -195,7 +197,7 @@ def measure(setup: Setup, seconds: Seconds) -> TaskCost:
         step_s=step_s,
         parameters=spec.trainable,
         weights_bytes=packing.blob_bytes(spec, setup.codec),
-        layers=tuple(layer.cost for layer in chain.layers),
+        layers=tuple(costs),
         activation_bytes=F32_BYTES * batch_size * widest,
         memory_bytes=memory,
         fits=memory < available,

@@ -55,3 +55,9 @@ def test_only_the_trainer_loads_torch_for_a_table_or_pictures(home: Home, tmp_pa
 
 def test_the_dashboard_opens_without_anything_heavy() -> None:
     assert not HEAVY & imported_by("p2ptrain.tui.app")
+
+
+def test_advice_does_not_load_the_compiler(home: Home) -> None:
+    modules = loaded(f"--home {home.home} advise fashion --step-time 1s")
+    assert "p2ptrain.planning.cost_model" in modules
+    assert "torch._dynamo" not in modules

@@ -134,6 +134,22 @@ def test_costs_are_forward_and_backward_flops():
     assert unmeasured.shapes == []
 
 
+def test_a_sketch_is_near_the_counted_costs():
+    layers = (
+        nn.Conv2d(3, 8, 3),
+        nn.ReLU(),
+        nn.Conv2d(8, 16, 3, 2),
+        nn.MaxPool2d(3),
+        nn.Flatten(),
+        nn.Linear(16, 4),
+    )
+    _, _, chain = cut(nn.Sequential(*layers), torch.randn(2, 3, 9, 9))
+    costs, shapes = chain.sketch()
+    assert shapes == chain.shapes
+    assert costs[1:] == [one.cost for one in chain.layers[1:]]
+    assert costs[0] == 1.5 * chain.layers[0].cost  # the first layer passes no gradient on
+
+
 def test_measuring_leaves_no_trace():
     torch.manual_seed(0)
     net = models.build("resnet20", in_channels=3, size=32, classes=10)

@@ -15,7 +15,7 @@ from p2ptrain.trainer.training.precision import cpu_has_bf16, has_conv2d
 from p2ptrain.trainer.training.trainer import Trainer
 
 TURNS = 4
-TRIAL_MAX_S = 5.0
+TRIAL_MAX_S = 1.0
 """Repeats per comparison, and their time limit (guess). With one trial on a busy PC, one of two peers chose
 the slower layout for ResNet-20 and lost a fifth of its speed (measured)."""
 
@@ -35,9 +35,9 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
         if setup.threads == 0 and not trainer.is_large:
             set_fastest_threads(trainer.take_step, torch.get_num_threads())
         if has_conv2d(trainer.net):
-            mode.channels_last = _is_faster(trainer, "channels_last", 1.0)
+            mode.channels_last = _is_faster(trainer, "channels_last", 1.0, trainer.try_gradient)
         if setup.precision == "auto" and cpu_has_bf16():
-            mode.bf16 = _is_faster(trainer, "bf16", GAIN)
+            mode.bf16 = _is_faster(trainer, "bf16", GAIN, trainer.take_step)
     if setup.compile is True:
         return _compile(trainer)
     if mode.device.type == "cuda" and trainer.accumulation.count == 1:
@@ -45,14 +45,14 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
     return []
 
 
-def _is_faster(trainer: Trainer, name: str, gain: float) -> bool:
+def _is_faster(trainer: Trainer, name: str, gain: float, step: Callable[[], object]) -> bool:
     """Return whether an option cuts the step time to `gain` times. Trials alternate to even out load."""
     seconds = {False: inf, True: inf}
     started, turns = time.perf_counter(), -1  # the first turn only warms up
     while turns < 1 or _needs_more_trials(turns, time.perf_counter() - started):
         for enabled in seconds:
             setattr(trainer.compute_mode, name, enabled)
-            step_s = time_step(trainer.take_step)
+            step_s = time_step(step)
             if getattr(trainer.compute_mode, name) != enabled:  # the model does not support it
                 return False
             seconds[enabled] = min(seconds[enabled], step_s) if turns >= 0 else inf
