@@ -6,6 +6,7 @@ A ROW is a name such as `start.table`, or a part such as `start` or `table`. Mos
 of one core, and those of chats and photos several. They and `timm` download a model, of 270 or 47 MB.
 """
 
+from functools import reduce
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -31,11 +32,15 @@ def chosen(names: tuple[str, ...]) -> list[Row]:
     return [row for row in ROWS if not names or words[row.name] & set(names)]
 
 
-def measure(row: Row, bench: Bench) -> Measured:
-    size, pairs = max(1, round(row.small * bench.scale)), []
-    for factor in (1, 10):
+def measure(row: Row, benches: list[Bench]) -> Measured:
+    """Each bench is one run, with homes and caches of its own."""
+
+    def once(bench: Bench, size: int) -> Pair:
         with ending_descendants():
-            pairs.append(row.measure(bench, factor * size))
+            return row.measure(bench, size)
+
+    size = max(1, round(row.small * benches[0].scale))
+    pairs = [reduce(Pair.best, [once(one, factor * size) for one in benches]) for factor in (1, 10)]
     return Measured(row.name, size, row.unit, row.instead, *pairs)
 
 
@@ -52,6 +57,7 @@ def _worded(pair: Pair) -> str:
 @click.option("--pictures", type=EXISTING, help="A folder of JPEG files.")
 @click.option("--inputs", type=click.Path(resolve_path=True, path_type=Path), help="Keep the inputs here.")
 @click.option("--scale", type=click.FloatRange(0, 1, min_open=True), default=1.0, help="Shrink the inputs.")
+@click.option("--runs", type=click.IntRange(1), default=1, help="Take the quickest of so many, on each side.")
 def main(
     names: tuple[str, ...],
     check: bool,
@@ -61,13 +67,15 @@ def main(
     pictures: Path | None,
     inputs: Path | None,
     scale: float,
+    runs: int,
 ) -> None:
     failed, missed = [], []
     with sigterm_as_interrupt(), TemporaryDirectory() as folder:
-        bench = Bench(Inputs(inputs or Path(folder), text, table, pictures), Path(folder), scale)
+        given = Inputs(inputs or Path(folder), text, table, pictures)
+        benches = [Bench(given, Path(folder), scale) for _ in range(runs)]
         for row in chosen(names):
             try:
-                measured = measure(row, bench)
+                measured = measure(row, benches)
             except (NotMeasuredError, ControlError) as error:
                 click.echo(f"{row.name}: not measured: {error}", err=True)
                 failed.append(row.name)

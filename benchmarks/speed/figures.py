@@ -20,11 +20,20 @@ class Cost(Struct, frozen=True):
         return Cost(self.cpu_s + later.cpu_s, self.wall_s + later.wall_s, self.memory_mb)
 
 
+def _cpu_s(cost: Cost) -> float:
+    return cost.cpu_s
+
+
 class Pair(Struct, frozen=True):
     """The costs of one input."""
 
     ours: Cost
     other: Cost | None = None
+
+    def best(self, again: Pair) -> Pair:
+        """Return each side's quicker run, since a busy computer can only slow one down."""
+        others = filter(None, (self.other, again.other))
+        return Pair(min(self.ours, again.ours, key=_cpu_s), min(others, key=_cpu_s, default=None))
 
     def worded(self) -> list[str]:
         """Return the CPU seconds, wall seconds and megabytes, each as "ours / other"."""

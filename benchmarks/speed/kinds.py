@@ -1,7 +1,7 @@
 """The kinds of data: how p2ptrain is told to train on each, and which script does that instead."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
@@ -54,6 +54,7 @@ CHATS = Kind(
     (CHAT_MODEL,),
     CHAT_MODEL,
 )
+LORA = replace(CHATS, name="lora", settings=(*CHATS.settings, "rehearse=false"))
 TABLE = Kind("table", 20_000, "rows", Inputs.table, "table", (f"target={TARGET}",), "pandas, torch", "table")
 PICTURES = Kind(
     "pictures",

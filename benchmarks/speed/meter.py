@@ -58,6 +58,8 @@ class Program:
                 cwd=folder,
                 env=variables,
             )
+        # Threads on two hardware threads of one core would each count all the time that they share.
+        os.sched_setaffinity(self._process.pid, {max(os.sched_getaffinity(0))})
 
     def has_ended(self) -> bool:
         """Raise NotMeasuredError if it has failed."""

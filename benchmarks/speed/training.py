@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from functools import cache, partial
 
 from benchmarks.speed.figures import Cost, Pair
-from benchmarks.speed.kinds import CHATS, PHOTOS, PICTURES, TABLE, TEXT, TUNED, Kind
+from benchmarks.speed.kinds import CHATS, LORA, PHOTOS, PICTURES, TABLE, TEXT, TUNED, Kind
 from benchmarks.speed.meter import Meter, NotMeasuredError, Program, ending_descendants
 from benchmarks.speed.place import Place
 from benchmarks.speed.rows import Bench, Row
@@ -154,6 +154,7 @@ def rows() -> Iterator[Row]:
             name = f"{measure.__name__}.{kind.name}"
             yield Row(name, kind.small, kind.unit, kind.instead, partial(measure, kind))
         if measure is start:
+            yield Row("start.lora", LORA.small, LORA.unit, LORA.instead, partial(start, LORA))
             yield Row("start.photos", PHOTOS.small, PHOTOS.unit, PHOTOS.instead, solve)
     yield Row("exchange", 100, "thousand parameters", "torch.distributed", exchange)
     for style, steps in (("attach", 500), ("hf", 30), ("lightning", 200)):
