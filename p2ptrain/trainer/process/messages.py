@@ -10,6 +10,7 @@ import struct
 import sys
 from collections.abc import Callable
 from enum import StrEnum
+from io import BufferedReader
 from typing import Annotated, Any, BinaryIO, Literal
 
 import msgspec
@@ -467,7 +468,7 @@ def read_body(stream: BinaryIO) -> bytes | None:
     return body if len(body) == size else None
 
 
-def take_pipes() -> tuple[BinaryIO, BinaryIO]:
+def take_pipes() -> tuple[BufferedReader, BinaryIO]:
     """Take exclusive use of stdin and stdout. Other code then prints to stderr and reads nothing."""
     reading, writing = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     nothing = os.open(os.devnull, os.O_RDONLY)

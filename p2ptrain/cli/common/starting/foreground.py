@@ -176,7 +176,7 @@ async def _run(
         home,
         folder,
         started_by=options.started_by or starter(),
-        trainer=lambda *given: TrainerProcess(*given, spare.take()),
+        trainer=lambda setup, feed, log: TrainerProcess(setup, feed, log, spare.take()),
         objection=partial(objection, folder),
     )
     daemon = make(config, mode)
