@@ -1,5 +1,6 @@
 """Starts a daemon in the background."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -53,6 +54,13 @@ def empty_log(home: Home) -> Path:
         raise OSError(error.errno, error.strerror, str(home.path)) from None
     output.write_bytes(b"")
     return output
+
+
+def write_to_log(home: Home) -> None:
+    """Send this process's output where `start_detached` would have sent it."""
+    with (home.path / START_LOG).open("ab") as log:
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
 
 
 def wait_for_daemon(home: Home, process: subprocess.Popen[bytes]) -> None:

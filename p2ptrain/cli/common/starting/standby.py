@@ -6,7 +6,6 @@ home, and it exits as soon as the command closes the pipe.
 """
 
 import json
-import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,7 +13,7 @@ from typing import Self
 
 import click
 
-from p2ptrain.cli.common.starting.background import START_LOG, empty_log, launch, wait_for_daemon
+from p2ptrain.cli.common.starting.background import empty_log, launch, wait_for_daemon, write_to_log
 from p2ptrain.cli.common.starting.first_trainer import line_of
 from p2ptrain.cli.common.starting.spare import Outcome, Spare
 from p2ptrain.display import brevity
@@ -93,7 +92,5 @@ def stand_by(home: Home, spare: Spare) -> str:
         brevity.turn(on=False)
     if not decision.result():
         raise click.exceptions.Exit
-    with (home.path / START_LOG).open("ab") as log:
-        os.dup2(log.fileno(), 1)
-        os.dup2(log.fileno(), 2)
+    write_to_log(home)
     return str(json.loads(decision.result()))
