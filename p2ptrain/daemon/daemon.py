@@ -97,6 +97,7 @@ class Daemon:
         trainer: builds the trainer; by default it is a child process.
         sensors: the sensors for the resource policy; by default they read this computer.
         objection: returns a reason not to begin training, or "".
+        spare: see `TrainerProcess`.
 
     Attributes:
         has_new_goal: whether the daemon stopped in order to restart with the swarm's new goal.
@@ -114,7 +115,9 @@ class Daemon:
         ] = TrainerProcess,
         sensors: Sensors | None = None,
         objection: Callable[[], str] = str,
+        spare: asyncio.subprocess.Process | None = None,
     ) -> None:
+        self._spare = spare
         self._objection = objection
         self._home = home
         self._folder = folder
@@ -294,6 +297,7 @@ class Daemon:
         options = trainer_setup(self._manifest, self._config, folder)
         options = replace(options, costs=weighs_layers(setup.settings))
         self._trainer = self._build_trainer(options)
+        self._trainer.spare = self._spare
         if trains and (arguments := trainer_arguments(self._manifest, folder.files)):
             self._trainer.arguments = arguments
         self._driver.trainer = self._trainer

@@ -78,7 +78,6 @@ class TrainerProcess:
         setup: the first message to each process.
         feed: receives the replies meant for the node, and `TrainerLost`.
         log: receives messages for the user.
-        spare: a process that has drafted this swarm, and may be its first trainer.
 
     Attributes:
         devices: the model's devices, once reported.
@@ -93,17 +92,14 @@ class TrainerProcess:
         fetch: called with each shared file that the trainer lacks.
         fetch_shard: called with each shard that the trainer lacks; it must send a `ShardReply`.
         on_hashed: called with the id, size and chunk digests of each blob that the trainer writes.
+        spare: a process that has drafted this swarm, and may be its first trainer.
         watchdog: knows whether the process has frozen.
     """
 
     def __init__(
-        self,
-        setup: messages.Setup,
-        feed: Callable[[Input], None],
-        log: Callable[[str], None],
-        spare: asyncio.subprocess.Process | None = None,
+        self, setup: messages.Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:
-        self._spare = spare
+        self.spare: asyncio.subprocess.Process | None = None
         self.devices: tuple[messages.DeviceInfo, ...] = ()
         self.on_statement: Callable[[Statement], None] = lambda _: None
         self.warning = self.data_warning = self.activity = self._gpu = self._stalled = ""
@@ -332,7 +328,7 @@ class TrainerProcess:
 
     def _take_spare(self) -> asyncio.subprocess.Process | None:
         """A limit on memory would count the plan's peak, and the plan's threads may still fetch shards."""
-        setup, spare, self._spare = self._setup, self._spare, None
+        setup, spare, self.spare = self._setup, self.spare, None
         is_apart = setup.memory or setup.split or setup.task_config.get("data") == SHARED
         if spare is not None and spare.returncode is None and self.arguments == _ARGUMENTS and not is_apart:
             return spare

@@ -5,6 +5,7 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -49,7 +50,8 @@ class Album(NamedTuple):
     caveats: tuple[str, ...]
 
 
-class Rules(NamedTuple):
+@dataclass(frozen=True)
+class Rules:
     """How a folder is divided; see the settings. With `is_whole`, all of it is about to be scored."""
 
     by_name: bool = True
@@ -58,7 +60,7 @@ class Rules(NamedTuple):
     holds_groups: bool = True
     is_whole: bool = False
     reads_phones: bool = True
-    square: Square | None = None
+    square: Square | None = field(default=None, compare=False)  # it only saves time
 
 
 def find(root: Path, *, by_name: bool = True) -> ImageIndex:
@@ -282,7 +284,7 @@ def album_of(
     cfg: Config, root: Path | None = None, *, is_whole: bool = False, read_as: Config | None = None
 ) -> Album:
     """`read_as` has the complete settings, if `cfg` has only the founder's."""
-    rules = rules_of(cfg, is_whole=is_whole)._replace(square=_square_of(read_as or cfg))
+    rules = replace(rules_of(cfg, is_whole=is_whole), square=_square_of(read_as or cfg))
     return _album(root or folders.user_data(), rules)
 
 

@@ -29,7 +29,6 @@ from p2ptrain.daemon.public.unpaired import (
     with_overrides,
 )
 from p2ptrain.daemon.reporting.logs import logging_to
-from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.display import brevity, formatting, scores
 from p2ptrain.display.progress import TEXT_TASKS, quality
 from p2ptrain.home.config import Config, load_config, stays_awake
@@ -176,10 +175,9 @@ async def _run(
         home,
         folder,
         started_by=options.started_by or starter(),
-        trainer=lambda setup, feed, log: TrainerProcess(setup, feed, log, spare.take()),
         objection=partial(objection, folder),
     )
-    daemon = make(config, mode)
+    daemon = make(config, mode, spare=spare.take())
     if options.for_s is not None:
         asyncio.get_running_loop().call_later(options.for_s, lambda: daemon.stop(now=False))
     is_watched = not (is_quiet() or options.started_by)

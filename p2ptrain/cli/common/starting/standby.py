@@ -45,7 +45,7 @@ class Standby:
         try:
             self._send([words, brevity.is_on()])
             with process.stdout:
-                reply = process.stdout.read()
+                reply = process.stdout.readline()  # on Windows, Python's launcher keeps the pipe open
         except BaseException:
             self._dismiss()  # before the draft is deleted
             raise
