@@ -8,7 +8,7 @@ import sys
 import psutil
 import pytest
 
-from tests.daemon.helpers import MARK, until
+from tests.daemon.helpers import MARK, PATIENCE_S, until
 from tests.own_files import own_cache, write_story, write_table  # noqa: F401
 
 BOTH = pytest.mark.parametrize("how", [(), ("-d",)], ids=["foreground", "background"])
@@ -18,7 +18,13 @@ TINY = "--set=size=140k", "--set=context=32", "--set=batch_size=4", "--steps=6"
 def started(home, *words):
     command = [sys.executable, "-m", "p2ptrain", "--home", str(home.home), "start", *map(str, words)]
     marked = os.environ | {MARK: str(home.home)}
-    return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=marked)
+    with open(home.home.parent / "said.txt", "w") as file:  # Wine's desktop would keep a pipe open
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=file, env=marked)
+
+
+def said_by(command, home):
+    command.wait()
+    return (home.home.parent / "said.txt").read_text("utf-8")
 
 
 def is_drafter(process):
@@ -33,7 +39,7 @@ def drafter_of(command):
         return found
 
     until(has_begun, "nothing drafts the swarm")
-    return found[-1]
+    return found[-1]  # on Windows, the child of a launcher
 
 
 def has_ended(process):
@@ -48,13 +54,12 @@ def trained(home, *words):
     with started(home, *words) as command:
         try:
             drafter = drafter_of(command)
-            until(
-                lambda: " tested" in home.log if (home.home / "daemon.log").exists() else False, "no result"
-            )
+            until(lambda: (home.home / "daemon.log").exists() and " tested" in home.log, "no result", 300)
             status = home.call("status", "--json").json
-        finally:
             home.call("stop")
-            command.communicate()
+            command.wait(PATIENCE_S)
+        finally:
+            command.kill()
     until(lambda: has_ended(drafter), "the drafter lives on")
     return status["node"]["test_loss"], f"{drafter.pid}" == f"{status['trainer_pid']}"
 
@@ -77,7 +82,7 @@ def test_a_refusal_is_shown_and_leaves_nothing(home, tmp_path, how):
     with started(
         home, *how, "--task=table", "--data", write_table(tmp_path / "a.csv"), "--set=target=nothing"
     ) as one:
-        said = one.communicate()[1]
+        said = said_by(one, home)
     assert one.returncode == 2, said
     assert "`nothing`" in said
     assert not [*home.home.glob("founding-*"), *home.home.glob("start.log"), *home.processes]
@@ -89,7 +94,7 @@ def test_an_interrupted_command_ends_the_drafting(home, tmp_path, how):
     with started(home, *how, "--task=text", "--data", write_story(tmp_path / "a.txt"), *TINY) as command:
         (drafter := drafter_of(command)).suspend()  # so that it cannot finish
         command.send_signal(signal.SIGINT)
-        said = command.communicate()[1]
+        said = said_by(command, home)
     assert (command.returncode, said.strip().splitlines()[-1]) == (130, "interrupted")
     assert has_ended(drafter)
     assert not list(home.home.glob("founding-*"))
