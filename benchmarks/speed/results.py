@@ -122,6 +122,6 @@ def rows() -> Iterator[Row]:
     yield Row("evaluate.chats", 4, CHATS.unit, "transformers, peft", evaluate_chats)
     yield from of_files("evaluate", evaluate_files)
     yield Row("export.text", 15, "hundred thousand parameters", "transformers", export_text)
-    yield Row("export.chats", 8, CHATS.unit, "transformers, peft", export_chats)
+    yield Row("export.chats", TRAINED_CHATS, CHATS.unit, "transformers, peft", export_chats)
     yield from of_files("export", export_files)
     yield Row("copies", 10_000, "new pictures among as many", "", copies)
