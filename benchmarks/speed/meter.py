@@ -15,8 +15,8 @@ import psutil
 from benchmarks.speed.figures import Cost
 
 SAMPLE_S = 0.05
-CPU_MAX_S, WALL_MAX_S = 150.0, 900.0
-"""A measurement is given up after either. The slowest should take a fifth of the first."""
+CPU_MAX_S, WALL_MAX_S = 300.0, 900.0
+"""A measurement is given up after either. The slowest, a whole run on 200 chats, takes half of the first."""
 
 PR_SET_CHILD_SUBREAPER = 36
 

@@ -86,7 +86,7 @@ def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
 
 def _tune(trainer: Trainer, setup: Setup) -> None:
     if not trainer.decoder.layers:
-        tune(trainer, setup)
+        tune(trainer, setup).finish()
     # On a CPU, the tuner's choices matter only under a limit on the memory.
     elif trainer.compute_mode.device.type != "cpu" or setup.memory:
         tuner = Tuner(trainer, setup)

@@ -49,7 +49,7 @@ from p2ptrain.trainer.interruption import Interrupted
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
-from p2ptrain.trainer.training.autotune import tune
+from p2ptrain.trainer.training.autotune import ModeTrials, tune
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
 from p2ptrain.trainer.training.self_test import prove
 from p2ptrain.trainer.training.spot_check import spot_check
@@ -138,6 +138,7 @@ class Engine:
         self._checkpoints = checkpoints or MemoryCheckpoints()
         self._run: TrainRun | None = None
         self.tuner: Tuner | None = None
+        self._trials: ModeTrials | None = None
         self._mixing_s = self._copying_s = 0.0
         self.part: PipelineStage | None = None
         self._side_stream = SideStream(self.device)
@@ -225,7 +226,7 @@ class Engine:
         with self._randomness.borrowed(), suppress(StepAbandonedError, Interrupted):
             for _ in range(run.left if steps is None else min(run.left, steps)):
                 self.shared.settle()
-                run.loss_sum += (self.tuner or self._trainer).take_step()
+                run.loss_sum += (self.tuner or self._trials or self._trainer).take_step()
                 run.taken += 1
                 run.left -= 1
                 if self._clock() - started >= seconds or (seconds < math.inf and self.waits_for_data):
@@ -287,7 +288,7 @@ class Engine:
                 self.choose_threads()
             self.tuner = Tuner(trainer, setup, None if self.device.type == "cpu" else self._clock)
         elif isinstance(trainer, Trainer):
-            self._dry_run(lambda: self.notices.extend(tune(trainer, setup)))
+            self._trials = self._dry_run(lambda: tune(trainer, setup))
 
     @property
     def step(self) -> int:
@@ -298,14 +299,15 @@ class Engine:
         """A suffix such as ", in bf16" for the device's description."""
         return str(self._trainer.compute_mode) if isinstance(self._trainer, Trainer) else ""
 
-    def _dry_run(self, act: Callable[[], None]) -> None:
+    def _dry_run[T](self, act: Callable[[], T]) -> T:
         """Run trial steps, then restore the training state."""
         trainer = self._trainer
         state, step = trainer.state(), trainer.step
         with self._randomness.borrowed(), doing("finding the fastest way to train"):
-            act()
+            found = act()
             trainer.restore(*state)
         trainer.step = step
+        return found
 
     @property
     def is_training(self) -> bool:

@@ -1,6 +1,5 @@
 """Precision and layout change only rounding, and autotuning leaves no trace."""
 
-import itertools
 import sys
 from collections import namedtuple
 from dataclasses import replace
@@ -59,10 +58,10 @@ class Viewing(nn.Conv2d):
 def test_a_model_that_flattens_with_view_keeps_the_usual_layout(engine, conv_task):
     sys.modules["toys"].conv = replace(find(conv_task), model=lambda cfg: Viewing(3, 2, 7))
     tuned, as_on_gpu = engine(conv_task), engine(conv_task)
-    tuned.tune(Setup(task=conv_task, threads=1))
-    assert not tuned.trainer.compute_mode.channels_last
+    tuned.tune(Setup(task=conv_task, threads=1, precision="f32"))
     as_on_gpu.trainer.compute_mode.channels_last = True
     assert tuned.perform(Train(3)).loss == as_on_gpu.perform(Train(3)).loss
+    assert not tuned.trainer.compute_mode.channels_last
 
 
 def test_bf16_trains_and_evaluates_and_weights_stay_float32(engine, conv_task):
@@ -103,27 +102,46 @@ def test_a_cpu_starts_in_the_safe_mode():
     assert not has_conv2d(nn.Conv1d(1, 1, 1))
 
 
-@pytest.mark.parametrize("pays", [True, False])
-def test_autotuning_finds_the_faster_mode_without_side_effects(engine, conv_task, monkeypatch, pays):
-    tuned, other = engine(conv_task, precision="auto"), engine(conv_task)
-    for one in (tuned, other):
-        one.perform(Train(3))
-    others = itertools.count()
+def clock_steps(monkeypatch, mode, pays):
+    """Simulate load that makes every other turn ten times slower. Return the list of timed steps."""
+    timed = []
 
     def clocked(step):
-        """Simulate load that makes every other trial ten times slower."""
-        step()
-        manner, busy = tuned.trainer.compute_mode, 10.0 if next(others) // 2 % 2 else 1.0
-        return busy * (0.5 if pays else 1.1) ** (manner.bf16 + manner.channels_last)
+        timed.append(step())
+        busy = 1.0 if (len(timed) - 1) // 2 % 2 else 0.1
+        return busy * (0.5 if pays else 1.1) ** (mode.bf16 + mode.channels_last)
 
     monkeypatch.setattr(autotune, "time_step", clocked)
     monkeypatch.setattr(autotune, "cpu_has_bf16", lambda: True)
+    return timed
+
+
+@pytest.mark.parametrize("pays", [True, False])
+def test_the_trials_of_convolutions_count_as_training(engine, conv_task, monkeypatch, pays):
+    tuned, other = engine(conv_task, precision="auto"), engine(conv_task)
+    timed = clock_steps(monkeypatch, tuned.trainer.compute_mode, pays)
     tuned.tune(Setup(task=conv_task, precision="auto", threads=1))
+    assert not timed
+    for one in (tuned, other):
+        one.perform(Train(30))
+    assert (len(timed), tuned.trainer.step) == (4 * (1 + autotune.TURNS), 30)
     assert tuned.trainer.compute_mode == ComputeMode(CPU, pays, pays)
+    assert tuned.notices == ["tuned: in bf16"] * pays
+    moved = weights(other) - weights(engine(conv_task))
+    assert (weights(tuned) - weights(other)).norm() < moved.norm() / 4
+
+
+@pytest.mark.parametrize("pays", [True, False])
+def test_the_trials_of_a_small_dense_network_leave_no_trace(engine, monkeypatch, pays):
+    tuned, other = engine(precision="auto"), engine()
+    for one in (tuned, other):
+        one.perform(Train(3))
+    clock_steps(monkeypatch, tuned.trainer.compute_mode, pays)
+    tuned.tune(Setup(task="toys:plain", precision="auto", threads=1))
     assert tuned.compute_mode == (", in bf16" if pays else "")
     assert torch.equal(weights(tuned), weights(other))
     assert tuned.trainer.step == 3
-    tuned.trainer.compute_mode.bf16 = tuned.trainer.compute_mode.channels_last = False
+    tuned.trainer.compute_mode.bf16 = False
     for one in (tuned, other):
         one.perform(Train(3))
     assert torch.equal(weights(tuned), weights(other))

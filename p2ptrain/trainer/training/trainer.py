@@ -257,10 +257,6 @@ class Trainer:
         self.vector.patched.clear()
         return loss
 
-    def try_gradient(self) -> None:
-        """Do a step's work on this device without the optimiser, to time it."""
-        self.accumulation.run_with_retry(self._find_gradient)
-
     def recompute(self) -> bool:
         """Keep fewer activations from now on. Return False if that is not possible."""
         if self.decoder.recomputes or not self.decoder.layers:
