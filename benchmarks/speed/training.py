@@ -11,8 +11,9 @@ from benchmarks.speed.rows import Bench, Row
 from p2ptrain.control.api import InviteCommand
 
 ENDLESS = "--steps=1000000"
-WARM_S, WATCHED_S, STEPS_MIN = 1.0, 4.0, 6
-"""Steps are timed for so many CPU seconds after the first figure, and for longer if they are slow."""
+WARM_S, WATCHED_S, WARM_STEPS, WATCHED_STEPS = 1.0, 4.0, 6, 16
+"""Steps are timed for so many CPU seconds after the first figure, and for so many steps if they are slow.
+That covers a whole stretch between two evaluations of 100 chats."""
 
 ADVICE_STEPS = 3
 EXCHANGE_STEPS = 50
@@ -32,11 +33,11 @@ def daemon_step(bench: Bench, places: list[Place], daemons: list[Program], expec
     The first turn is for tuning. A pause cuts into a step, so each turn lasts for several `expected` ones.
     """
     last = _held(places)
-    for seconds in (WARM_S, WATCHED_S):
+    for seconds, steps in ((WARM_S, WARM_STEPS), (WATCHED_S, WATCHED_STEPS)):
         first, meter = last, Meter()
         for place in places:
             place.client.resume()
-        meter.until_spent(max(seconds * bench.scale, STEPS_MIN * expected.cpu_s), *daemons)
+        meter.until_spent(max(seconds * bench.scale, steps * expected.cpu_s), *daemons)
         last = _held(places)
     if last == first or any(place.has_logged("tested") for place in places):
         raise NotMeasuredError("the run takes no steps, or has ended too soon")
@@ -47,7 +48,7 @@ def plain_step(bench: Bench, scripts: list[Program]) -> Cost:
     def steps() -> int:
         return sum(one.dots() for one in scripts)
 
-    for seconds, least in ((WARM_S, 1), (WATCHED_S / 2, STEPS_MIN // 2)):  # nothing comes between its steps
+    for seconds, least in ((WARM_S, 1), (WATCHED_S / 2, 3)):  # nothing comes between its steps
         first, meter = steps(), Meter()
         meter.until_spent(seconds * bench.scale, *scripts)
         goal = max(first + least, steps() + 1)
