@@ -150,9 +150,10 @@ class ProgressTracker:
         card = scorecard_file.read(folder, self._node.view(loop_time(), with_peers=False).test_loss)
         return kinds_of(data_record.caveats(folder, card))
 
-    def overview(self) -> Overview:
+    def overview(self, progress: Progress | None = None) -> Overview:
+        """`progress` is the `view`, if that is at hand."""
         return overview_of(
-            self.manifest, self.account or Account(), self.outcome, self.view(), self.computers()
+            self.manifest, self.account or Account(), self.outcome, progress or self.view(), self.computers()
         )
 
     def view(self) -> Progress:

@@ -98,7 +98,7 @@ class StatusReporter:
 
     def status(self) -> Status:
         parts, network, total = self._parts, self._parts.network, self._parts.network.transport.traffic.total
-        node = self.node()
+        node, progress = self.node(), parts.progress.view()
         exchanges = parts.driver.node.warnings()
         warnings = parts.trainer.warning, self._other_data(node), *exchanges, parts.highlights.warning
         warnings += (parts.shards.warning, parts.trainer.data_warning, *parts.trainer.slowed)
@@ -139,7 +139,7 @@ class StatusReporter:
             milestones=parts.highlights.milestones,
             away=parts.highlights.away,
             credit=parts.credit.own(),
-            progress=parts.progress.view(),
+            progress=progress,
             sample=parts.progress.sample,
             contribution=parts.progress.contribution(),
             is_stalled=self._is_stalled(node),
@@ -149,7 +149,7 @@ class StatusReporter:
             scorecard=card,
             caveats=data_record.caveats(parts.folder.checkpoint, card),
             other_versions=self._other_versions(),
-            overview=parts.progress.overview(),
+            overview=parts.progress.overview(progress),
         )
 
     def _other_versions(self) -> tuple[OtherVersion, ...]:
