@@ -27,6 +27,8 @@ def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[
     else:
         edge = round((pixels.shape[2] - size) / 2)
         pixels = pixels[:, :, edge : edge + size, edge : edge + size]
+    if pixels.is_cpu and not training:  # up to twice as fast (measured); training has trials to choose that
+        pixels = pixels.contiguous(memory_format=torch.channels_last)
     if training and cfg.label_smoothing:
         labels = losses.smoothed(labels, len(cfg.names), cfg.label_smoothing)
     mean, std = pixels.new_tensor([schema.mean, schema.std]).view(2, 3, 1, 1)
