@@ -41,9 +41,9 @@ def build_index[T](
     return ShardIndex(validation, test, tuple(shards))
 
 
-def to_square(image: Image.Image, side: int) -> Tensor:
-    """Centre-crop and resize an RGB image to uint8 of shape (3, side, side)."""
-    return torch.from_numpy(np.asarray(ImageOps.fit(image, (side, side))).transpose(2, 0, 1).copy())
+def to_pixels(image: Image.Image) -> Tensor:
+    """Return an RGB image as uint8 of shape (3, height, width)."""
+    return torch.from_numpy(np.asarray(image).transpose(2, 0, 1).copy())
 
 
 def to_jpeg(image: Image.Image, side: int) -> bytes:
@@ -68,7 +68,7 @@ def open_pictures(side: int, classes: int, content: bytes, count: int) -> Rows:
         with Image.open(io.BytesIO(jpeg), formats=["JPEG"]) as image:
             if max(image.size) > side:
                 raise ManifestError("a shard of pictures does not match the swarm's settings")
-            return to_square(image.convert("RGB"), side), torch.tensor(label)
+            return to_pixels(ImageOps.fit(image.convert("RGB"), (side, side))), torch.tensor(label)
 
     return example
 

@@ -25,7 +25,7 @@ AWAY_S, POLL_S = 10.0, 0.2
 
 def load_square(file: Path, side: int, cut: Cut | None = None) -> Tensor:
     """Crop and resize an image to uint8 of shape (3, side, side). Raises ConfigError."""
-    return tensors.to_square(Square(side, cut).load(file), side)
+    return tensors.to_pixels(Square(side, cut).load(file))
 
 
 class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
