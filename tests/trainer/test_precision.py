@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from p2ptrain.protocol.effects import Evaluate, Train
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
@@ -145,6 +146,15 @@ def test_the_trials_of_a_small_dense_network_leave_no_trace(engine, monkeypatch,
     for one in (tuned, other):
         one.perform(Train(3))
     assert torch.equal(weights(tuned), weights(other))
+
+
+def test_a_stage_of_a_pipeline_is_tuned_before_it_begins(engine, conv_task, monkeypatch):
+    tuned = engine(conv_task, precision="auto")
+    clock_steps(monkeypatch, tuned.trainer.compute_mode, True)
+    manifest = Manifest(name="a", task=conv_task, strategy="pipeline")
+    tuned.tune(Setup.of(manifest, precision="auto", threads=1))
+    assert tuned.trainer.compute_mode == ComputeMode(CPU, True, True)
+    assert torch.equal(weights(tuned), weights(engine(conv_task)))
 
 
 def test_a_compile_failure_is_reported_and_training_continues(engine, monkeypatch):

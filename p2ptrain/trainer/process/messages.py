@@ -124,6 +124,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     data_cap: the bytes of fetched shards that stay on disk; 0 for no limit.
     is_watched: send `TrainerActivity` every few seconds, even if it has not changed.
     divides_data: as in the manifest.
+    is_stage: it trains in a pipeline, and so takes no steps of its own.
     """
 
     task: str
@@ -152,6 +153,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     data_cap: Natural = 0
     is_watched: bool = False
     divides_data: bool = False
+    is_stage: bool = False
     task_version: str = "1"
     pins_version: bool = False
     experiment: Experiment | None = None
@@ -168,6 +170,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
         shared = {name: getattr(manifest, name) for name in names}
         shared["steps"] = manifest.steps or manifest.swarm_steps
         shared["divides_data"] = manifest.divides_data
+        shared["is_stage"] = manifest.strategy == "pipeline"
         return cls(columns=manifest.by_columns, answers=manifest.answers, **shared, **local)
 
 

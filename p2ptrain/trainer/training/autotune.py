@@ -80,7 +80,8 @@ def tune(trainer: Trainer, setup: Setup) -> ModeTrials:
         set_fastest_threads(trainer.take_step, torch.get_num_threads())
     trials = ModeTrials(trainer, setup)
     # A small dense network stays in float32, and repeats bit by bit if no trial is among its steps.
-    if setup.compile is True or not (has_conv2d(trainer.net) or trainer.is_large):
+    is_small_and_dense = not (has_conv2d(trainer.net) or trainer.is_large)
+    if is_small_and_dense or setup.compile is True or setup.is_stage:
         trials.finish()
     if setup.compile is True:
         _compile(trainer)
