@@ -16,7 +16,7 @@ from benchmarks.speed.figures import Cost
 
 SAMPLE_S = 0.05
 CPU_MAX_S, WALL_MAX_S = 300.0, 900.0
-"""A measurement is given up after either. The slowest, a whole run on 200 chats, takes half of the first."""
+"""A measurement is given up after either. The slowest, a whole run on 200 chats, takes over 150 s."""
 
 PR_SET_CHILD_SUBREAPER = 36
 

@@ -79,7 +79,7 @@ def tune(trainer: Trainer, setup: Setup) -> ModeTrials:
     if device.type == "cpu" and setup.threads == 0 and not trainer.is_large:
         set_fastest_threads(trainer.take_step, torch.get_num_threads())
     trials = ModeTrials(trainer, setup)
-    # A small dense network stays in float32, and repeats bit by bit if no trial is among its steps.
+    # A small dense network is rarely faster in bf16. With its trials undone, its run repeats bit by bit.
     is_small_and_dense = not (has_conv2d(trainer.net) or trainer.is_large)
     if is_small_and_dense or setup.compile is True or setup.is_stage:
         trials.finish()
