@@ -55,6 +55,11 @@ def trained_loss(run: Settings) -> float:
     task = {"data": "shared", "size": run.size, "edition": run.edition, "batch_size": run.batch}
     task = find("text").completed(task)
     manifest = Manifest(name="editions", task="text", task_config=task, steps=run.steps, seed=run.seed)
+    return loss_of(manifest, run)
+
+
+def loss_of(manifest: Manifest, run: Settings) -> float:
+    """Return the test loss. Of `run`, only the steps and what concerns the group count."""
     learners = [TorchLearner(manifest, number) for number in range(run.members)]
     vectors = [one._engine._trainer.vector for one in learners]
     shared = vectors[0].flat.clone()

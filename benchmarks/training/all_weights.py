@@ -4,7 +4,8 @@
 
 Both files have a `text` on each line. The models stand in for Qwen3-0.6B, Qwen3-1.7B and `350m`, at about a
 two-hundredth of their size. Each way gets the tokens that the plan counts for it in the same time, and its
-own best learning rate. A base has seen the language in 1 % of its text. It needs a GPU, for some minutes.
+own best learning rate. A base has seen the language in 1 % of its text. It takes a GPU some minutes.
+Without one, all is smaller still, and takes an hour.
 """
 
 import json
@@ -29,12 +30,14 @@ from p2ptrain.models.token_rows import RATE_PER_WEIGHT
 from p2ptrain.trainer.training import muon
 
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-CONTEXT = 256
-GENERAL_TOKENS, OWN_TOKENS = 4096, 2048
-HELD_WINDOWS = 1024
+if DEVICE.type == "cuda":
+    CONTEXT, GENERAL_TOKENS, OWN_TOKENS, BASE_TOKENS, BASE_BATCH = 256, 4096, 2048, 120e6, 128
+    SIZES = {"small": (192, 4), "large": (384, 4), "scratch": (128, 5)}  # the width and the layers
+else:
+    CONTEXT, GENERAL_TOKENS, OWN_TOKENS, BASE_TOKENS, BASE_BATCH = 64, 512, 384, 3e6, 32
+    SIZES = {"small": (64, 2), "large": (128, 2), "scratch": (64, 1)}
 
-SIZES = {"small": (192, 4), "large": (384, 4), "scratch": (128, 5)}
-"""The width and the layers."""
+HELD_WINDOWS = 1024
 
 LENGTHS = (0.1, 1.0, 10.0)
 """Tokens for each of the small base's parameters. Twelve people's fortnight gives Qwen3-0.6B about 11."""
@@ -53,10 +56,9 @@ class Way(NamedTuple):
 WAYS = {
     "small": (
         Way("all weights", "adamw", 0, 1.0, 2e-3),
-        Way("all weights, Muon", "muon", 0, 0.95, 2e-3),
-        Way("adapters", "adamw", 192 * 256 // 1024, 0.95, 4e-3),
+        Way("adapters", "adamw", SIZES["small"][0] * 256 // 1024, 0.95, 4e-3),
     ),
-    "large": (Way("adapters of a larger base", "adamw", 384 * 96 // 2048, 0.53, 4e-3),),
+    "large": (Way("adapters of a larger base", "adamw", SIZES["large"][0] * 96 // 2048, 0.53, 4e-3),),
     "scratch": (Way("from scratch", "muon", 0, 3.3, 8e-3),),
 }
 """The ranks are the largest that fit 8 GB, in proportion to the width."""
@@ -223,7 +225,7 @@ def compare(name: str, general: Text, own: Text, base_tokens: float, lengths: li
     known = len(own.train) // 25
     if continues := name != "scratch":
         windows = mixed(general.train, own.train[:known], 0.01, int(base_tokens) // CONTEXT)
-        train(base, windows, 128, Way("base", "adamw", 0, 1.0, 0.0), 3e-3, continues=False)
+        train(base, windows, BASE_BATCH, Way("base", "adamw", 0, 1.0, 0.0), 3e-3, continues=False)
         store({"way": f"{name} base", "test": score(base, own.test), "general": score(base, general.test)})
     rates = {way: way.first_rate for way in WAYS[name]}
     for length in lengths:
@@ -249,7 +251,7 @@ def compare(name: str, general: Text, own: Text, base_tokens: float, lengths: li
 @click.argument("general", type=click.Path(exists=True, path_type=Path))
 @click.argument("language", type=click.Path(exists=True, path_type=Path))
 @click.argument("names", nargs=-1, required=True, type=click.Choice(list(SIZES)))
-@click.option("--base-tokens", default=120e6, show_default=True)
+@click.option("--base-tokens", default=BASE_TOKENS, show_default=True)
 @click.option("--length", "lengths", multiple=True, default=LENGTHS, show_default=True)
 def main(general: Path, language: Path, names: list[str], base_tokens: float, lengths: list[float]) -> None:
     if DEVICE.type == "cuda":

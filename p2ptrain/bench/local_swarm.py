@@ -70,13 +70,13 @@ class LocalDaemon:
         home.mkdir()
         (home / "config.toml").write_text(config, encoding="utf-8")
 
-    def command(self, *args: str, timeout_s: float = COMMAND_S) -> str:
-        """Run a command in this home and return its output. Raise P2PTrainError if it fails."""
+    def command(self, *args: str, timeout_s: float = COMMAND_S, is_whole: bool = False) -> str:
+        """Run a command in this home and return its stdout, or its whole output. May raise P2PTrainError."""
         argv = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *args]
         done = subprocess.run(argv, capture_output=True, encoding="utf-8", timeout=timeout_s, check=False)
         if done.returncode:
             raise P2PTrainError(f"`p2ptrain {' '.join(args)[:60]}` failed: {done.stderr.strip()}")
-        return done.stdout
+        return done.stderr * is_whole + done.stdout
 
     def start(self, *args: str) -> None:
         """Start the daemon with the given command (default: `start`), and wait until it replies."""

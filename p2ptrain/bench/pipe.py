@@ -4,6 +4,7 @@ import contextlib
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from threading import Timer
 from typing import BinaryIO, cast
 
 import msgspec
@@ -26,8 +27,10 @@ class BaselinePipe:
         self._reading, self._writing = reading, writing
 
     @classmethod
-    def start(cls, stack: contextlib.ExitStack, arguments: Sequence[str]) -> BaselinePipe:
-        """Start Python with these arguments. It does not see Ctrl+C; `stack` kills it."""
+    def start(
+        cls, stack: contextlib.ExitStack, arguments: Sequence[str], limit_s: float | None = None
+    ) -> BaselinePipe:
+        """Start Python with these arguments. It does not see Ctrl+C; `stack` or `limit_s` kills it."""
         with deferred_interrupts():
             process = subprocess.Popen(
                 [sys.executable, *arguments],
@@ -38,6 +41,9 @@ class BaselinePipe:
             stack.enter_context(process)
             stack.callback(process.wait)  # after Ctrl+C, `Popen` itself waits only a quarter of a second
             stack.callback(process.kill)
+            if limit_s is not None:
+                (timer := Timer(limit_s, process.kill)).start()
+                stack.callback(timer.cancel)
         return cls(cast(BinaryIO, process.stdout), cast(BinaryIO, process.stdin))
 
     def send(self, value: object) -> None:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from p2ptrain.bench.expected import Expected, expected_of
 from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon, folder_of, sigterm_as_interrupt
 from p2ptrain.bench.pipe import BaselinePipe
-from p2ptrain.bench.text_loops import TextProfile, TextTurn
+from p2ptrain.bench.text_loops import GO_ON, TextProfile, TextTurn
 from p2ptrain.bench.time_slices import alternating
 from p2ptrain.display.formatting import human_bytes, percent, table
 from p2ptrain.home.home import Home
@@ -56,6 +56,7 @@ class TextWorkload(Struct, frozen=True, kw_only=True):
     """What the benchmark of a language model runs.
 
     members: the copies of everything that run at once. seconds, rounds: of the loops' turns.
+    gpu_memory: each one's limit; 0 for none.
     """
 
     settings: tuple[str, ...]
@@ -68,6 +69,12 @@ class TextWorkload(Struct, frozen=True, kw_only=True):
     rounds: int
     steps: int
     no_compile: bool
+    gpu_memory: int = 0
+
+    @property
+    def threads(self) -> int:
+        cores = machine.cores()
+        return max(1, min(psutil.cpu_count(logical=False) or cores, cores) // self.members)
 
     @property
     def is_sliced(self) -> bool:
@@ -87,7 +94,7 @@ class TextSpeed(Struct, frozen=True, kw_only=True):
     """
 
     tokens_per_s: float
-    over_plain_loop: float
+    over_plain_loop: float | None
     utilisation: float
     memory_bytes: int
     choices: str
@@ -96,14 +103,14 @@ class TextSpeed(Struct, frozen=True, kw_only=True):
 class TextBenchmark(Struct, frozen=True, kw_only=True):
     """The result of that benchmark.
 
-    daemon: None if it was left out. home_bytes: a daemon's folder at its largest. See `TextProfile`.
+    plain, daemon: None if it was left out. home_bytes: a daemon's folder at its largest. See `TextProfile`.
 
     planned: what the plan expected here; then, for a GPU that it knows, what it computes from the name.
     """
 
     about: str
     system: str
-    plain: TextSpeed
+    plain: TextSpeed | None
     alone: TextSpeed
     daemon: TextSpeed | None
     home_bytes: int
@@ -116,13 +123,9 @@ class TextBenchmark(Struct, frozen=True, kw_only=True):
 
 def measure(folder: Path, workload: TextWorkload, progress: OnProgress = silent) -> TextBenchmark:
     """Time a plain loop, our trainer and a daemon on one workload. Raises P2PTrainError if training fails."""
-    cores = machine.cores()
-    threads = max(1, min(psutil.cpu_count(logical=False) or cores, cores) // workload.members)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
-        config = _config(workload, threads)
-        members = [LocalDaemon(folder / f"peer{slot}", config) for slot in range(workload.members)]
         progress("preparing the text")
-        setup, about = _create_swarm(members[0], workload, folder, threads)
+        members, setup, about = create_swarm(folder, workload)
         plain: Loops = {}
         if workload.is_sliced:
             with contextlib.ExitStack() as loops:
@@ -134,28 +137,49 @@ def measure(folder: Path, workload: TextWorkload, progress: OnProgress = silent)
             plain_turns, profile = _timed_alone("plain", setup, workload, progress)
             turns = [list(pair) for pair in zip(plain_turns, our_turns, strict=True)]
         ratio = median(_rate(own) / _rate(theirs) for theirs, own in turns)
-        daemon, home_bytes = None, 0
-        if workload.steps:
-            own, beside, choices, home_bytes = _train_daemons(members, plain, workload, setup, progress)
-            theirs = beside or _mean([one for one, _ in turns])
-            daemon = _speed([own], _rate(own) / _rate(theirs), profile, choices)
+        daemon_turns = train_daemons(members, plain, workload, setup, progress) if workload.steps else None
     progress("checking the results against the CPU's")
-    with contextlib.ExitStack() as stack:
-        is_compiled = "compiled" in our_profile.choices.partition(";")[0]
-        checked = start_loops(stack, "check", replace(setup, compile=is_compiled), 1)[1]
+    is_compiled = "compiled" in our_profile.choices.partition(";")[0]
+    small = setup.task_config | {"batch_size": 2}
+    checked = check(replace(setup, compile=is_compiled, task_config=small))
+    plain_turns, our_turns = [one for one, _ in turns], [one for _, one in turns]
+    peak_tokens_per_s = checked.peak / profile.flops
+    daemon, home_bytes = None, 0
+    if daemon_turns is not None:
+        own, beside, choices, home_bytes = daemon_turns
+        daemon = speed_of([own], _rate(own) / _rate(beside or _mean(plain_turns)), peak_tokens_per_s, choices)
     return TextBenchmark(
         about=about,
-        system=f"{workload.members} on {profile.device}; torch {torch.__version__}, {platform.platform()}",
-        plain=_speed([one for one, _ in turns], 1.0, profile, profile.choices),
-        alone=_speed([one for _, one in turns], ratio, profile, our_profile.choices),
+        system=describe_system(workload.members, profile.device),
+        plain=speed_of(plain_turns, 1.0, peak_tokens_per_s, profile.choices),
+        alone=speed_of(our_turns, ratio, peak_tokens_per_s, our_profile.choices),
         daemon=daemon,
         home_bytes=home_bytes,
-        peak_flops=profile.peak,
+        peak_flops=checked.peak,
         loss_error=checked.loss_error,
         cosine=checked.cosine,
-        agrees_with_cpu=checked.loss_error <= LOSS_ERROR_MAX and checked.cosine >= COSINE_MIN,
+        agrees_with_cpu=agrees(checked),
         planned=expected_of(folder_of(members[0]).manifest()) if workload.members == 1 else (),
     )
+
+
+def describe_system(members: int, device: str) -> str:
+    return f"{members} on {device}; torch {torch.__version__}, {platform.platform()}"
+
+
+def check(setup: Setup, limit_s: Seconds | None = None) -> TextProfile:
+    with contextlib.ExitStack() as stack:
+        return start_loop(stack, "check", setup, limit_s).receive(TextProfile)
+
+
+def agrees(checked: TextProfile) -> bool:
+    return checked.loss_error <= LOSS_ERROR_MAX and checked.cosine >= COSINE_MIN
+
+
+def describe_agreement(loss_error: float, cosine: float, *, is_sound: bool) -> str:
+    verdict = "agree" if is_sound else "DO NOT AGREE; please report this"
+    differences = f"losses differ by {loss_error:.1e}, cosine of the steps {cosine:.4f}"
+    return f"against float32 on the CPU: {differences}; they {verdict}"
 
 
 def _tuned(
@@ -176,29 +200,32 @@ def _timed_alone(
         return [take_turn(loops, workload.seconds) for _ in range(workload.rounds)], profile
 
 
-def _config(workload: TextWorkload, threads: int) -> str:
-    others = CONFIG.partition("[training]")[0].replace("threads = 1", f"threads = {threads}\nbudget = 0")
+def _config(workload: TextWorkload) -> str:
+    limits = f"threads = {workload.threads}\nbudget = 0\ngpu_memory = {workload.gpu_memory}"
+    others = CONFIG.partition("[training]")[0].replace("threads = 1", limits)
     training = f'device = "{choose(workload.device)}"\nprecision = "{workload.precision}"\n'
     if workload.no_compile:
         training += "compile = false\n"
     return f"{others}[training]\n{training}"
 
 
-def _create_swarm(
-    founder: LocalDaemon, workload: TextWorkload, folder: Path, threads: int
-) -> tuple[Setup, str]:
-    """Return the setup that the loops share with the swarm's trainers, and its description."""
+def create_swarm(folder: Path, workload: TextWorkload, *options: str) -> tuple[list[LocalDaemon], Setup, str]:
+    """Return the members, the setup that the loops share with their trainers, and its description."""
+    members = [LocalDaemon(folder / f"peer{slot}", _config(workload)) for slot in range(workload.members)]
+    founder = members[0]
     data = workload.data or str(_write_text(folder / "random.txt"))
     words = ["--task", "text", "--data", data, "--share-data", "--yes", "--seed", "1", "--tokens", "1000G"]
     words += [f"--set={one}" for one in workload.settings]
     words += ["--strategy", workload.strategy] if workload.strategy else []
-    founder.command("swarm", "create", *words, timeout_s=TIMEOUT_S)
+    founder.command("swarm", "create", *words, *options, timeout_s=TIMEOUT_S)
     manifest = (swarm := folder_of(founder)).manifest()
-    local = {"device": workload.device, "precision": workload.precision, "threads": threads}
+    local = {"device": workload.device, "precision": workload.precision, "threads": workload.threads}
     local["compile"] = False if workload.no_compile else "auto"
-    setup = Setup.of(manifest, **local, file_folder=str(swarm.files), costs=False)
+    setup = Setup.of(
+        manifest, **local, gpu_memory=workload.gpu_memory, file_folder=str(swarm.files), costs=False
+    )
     settings = manifest.task_config
-    return setup, f"{settings['about']}; {manifest.step_tokens:,} tokens a step; {manifest.strategy}"
+    return members, setup, f"{settings['about']}; {manifest.step_tokens:,} tokens a step; {manifest.strategy}"
 
 
 def _write_text(file: Path) -> Path:
@@ -209,13 +236,22 @@ def _write_text(file: Path) -> Path:
     return file
 
 
+def start_loop(
+    stack: contextlib.ExitStack, kind: str, setup: Setup, limit_s: Seconds | None = None
+) -> BaselinePipe:
+    loop = BaselinePipe.start(stack, ("-m", "p2ptrain.bench.text_loops", kind), limit_s)
+    loop.send(setup)
+    return loop
+
+
 def start_loops(
     stack: contextlib.ExitStack, kind: str, setup: Setup, count: int
 ) -> tuple[Loops, TextProfile]:
-    loops = [BaselinePipe.start(stack, ("-m", "p2ptrain.bench.text_loops", kind)) for _ in range(count)]
-    for loop in loops:
-        loop.send(setup)
-    profiles = [loop.receive(TextProfile) for loop in loops]
+    """Return loops that have tuned their last way."""
+    loops = [start_loop(stack, kind, setup) for _ in range(count)]
+    while not (profiles := [loop.receive(TextProfile) for loop in loops])[0].is_last:
+        for loop in loops:
+            loop.send(GO_ON)
     return {one.pid: loop for one, loop in zip(profiles, loops, strict=True)}, profiles[0]
 
 
@@ -243,18 +279,18 @@ def _rate(turn: TextTurn) -> float:
     return turn.tokens / turn.seconds
 
 
-def _speed(turns: list[TextTurn], ratio: float, profile: TextProfile, choices: str) -> TextSpeed:
+def speed_of(turns: list[TextTurn], ratio: float | None, peak_tokens_per_s: float, choices: str) -> TextSpeed:
     rate = median(map(_rate, turns))
     return TextSpeed(
         tokens_per_s=rate,
         over_plain_loop=ratio,
-        utilisation=rate * profile.flops / profile.peak,
+        utilisation=rate / peak_tokens_per_s,
         memory_bytes=max(one.memory_bytes for one in turns),
         choices=choices,
     )
 
 
-def _train_daemons(
+def train_daemons(
     members: list[LocalDaemon], plain: Loops, workload: TextWorkload, setup: Setup, progress: OnProgress
 ) -> tuple[TextTurn, TextTurn | None, str, int]:
     """Time tuned daemons, and on a CPU the plain loop. Also return the daemons' choices and disk space."""
@@ -274,7 +310,7 @@ def _train_daemons(
                     memory_bytes, resident_peak(member.status.trainer_pid or member.status.pid)
                 )
                 home_bytes = max(home_bytes, sum(one.stat().st_size for one in member.home.rglob("*")))
-        return all(_choices(one) and one.step >= first for one in members)
+        return all(tuned_choices(one) and one.step >= first for one in members)
 
     reported = {member: set[int]() for member in members}
 
@@ -308,7 +344,7 @@ def _train_daemons(
             until = time.monotonic()
     turns, in_steps_s = [], 0.0
     for member in members:
-        timed = [one for one in _steps(member) if since <= one[0] <= until]
+        timed = [one for one in steps_of(member) if since <= one[0] <= until]
         if len(timed) < 2:
             raise P2PTrainError("the daemons took too few steps to be timed", "give more --steps")
         (began, start), (ended, end) = timed[0], timed[-1]
@@ -316,7 +352,7 @@ def _train_daemons(
         tokens = (end.samples - start.samples) * int(setup.task_config["context"] or 0)
         turns.append(TextTurn(tokens, ended - began, memory_bytes))
     turn = _mean(turns)
-    choices = f"{_choices(members[0])}; {in_steps_s / turn.seconds:.1%} of the time in steps"
+    choices = f"{tuned_choices(members[0])}; {in_steps_s / turn.seconds:.1%} of the time in steps"
     if workload.is_sliced:
         return _halved(turn), _halved(_mean(theirs)), choices, home_bytes
     return turn, None, choices, home_bytes
@@ -356,12 +392,12 @@ def resident_peak(pid: int) -> int:
     return int(getattr(info, "peak_wset", info.rss))
 
 
-def _choices(member: LocalDaemon) -> str:
+def tuned_choices(member: LocalDaemon) -> str:
     log = Home(member.home).log.read_text("utf-8", "replace")
     return log.rpartition(TUNED)[2].partition("\n")[0] if TUNED in log else ""
 
 
-def _steps(member: LocalDaemon) -> list[tuple[Seconds, inputs.Trained]]:
+def steps_of(member: LocalDaemon) -> list[tuple[Seconds, inputs.Trained]]:
     found = events(folder_of(member).journal)
     return [(now, one) for now, one in found if isinstance(one, inputs.Trained)]
 
@@ -380,15 +416,13 @@ def format_result(result: TextBenchmark) -> str:
         for name, one in speeds.items()
         if one is not None
     ]
-    verdict = "agree" if result.agrees_with_cpu else "DO NOT AGREE; please report this"
     lines = [
         result.about,
         table([["", "TOKENS/S", "RATIO", "OF PEAK", "MEMORY", "CHOICES"], *rows], right=" rrrr "),
         f"peak: {result.peak_flops / 1e9:,.0f} GFLOP/s in a matrix product"
         + (f"; a daemon's folder: {human_bytes(result.home_bytes)}" if result.daemon else ""),
         *(one.beside(result.alone.tokens_per_s, result.alone.memory_bytes) for one in result.planned),
-        f"against float32 on the CPU: losses differ by {result.loss_error:.1e}, "
-        f"cosine of the steps {result.cosine:.4f}; they {verdict}",
+        describe_agreement(result.loss_error, result.cosine, is_sound=result.agrees_with_cpu),
         result.system,
     ]
     return "\n".join(lines)

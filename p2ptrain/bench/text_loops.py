@@ -1,14 +1,16 @@
-"""The loops that `bench train --task text` runs in processes of their own: a plain one, and `task run`'s.
+"""The loops that the benchmarks of a language model run in processes of their own.
 
-Run as a module with `plain`, `ours` or `check`, it reads a `Setup` and replies with a `TextProfile`. A loop
-then trains for each duration in seconds that it reads, and replies with a `TextTurn`.
+Run as a module with the name of one of `LOOPS`, it reads a `Setup`, tunes itself and replies with a
+`TextProfile`. It then trains for each duration in seconds that it reads, and replies with a `TextTurn`.
+`GO_ON` has it tune its next way instead, and reply with another profile. With `check`, there is one profile.
 """
 
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from itertools import chain
 from math import inf
 from typing import Any
 
@@ -20,9 +22,11 @@ from torch.nn.functional import cosine_similarity, cross_entropy
 
 from p2ptrain.bench.pipe import BaselinePipe
 from p2ptrain.daemon.processes import be_nice
+from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.system.allocator import keep_freed_memory, release_freed_memory
 from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.activity import slowed
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import (
     best_step_time,
@@ -31,15 +35,17 @@ from p2ptrain.trainer.device import (
     synchronise,
     time_step,
 )
+from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process.messages import Setup, take_pipes
 from p2ptrain.trainer.room import Room, room_for
 from p2ptrain.trainer.solo import SoloRun
 from p2ptrain.trainer.task import find, first_line
-from p2ptrain.trainer.training.decoder import keep_compiled_code
-from p2ptrain.trainer.training.memory import is_out_of_memory, peak_bytes, reset_peak
+from p2ptrain.trainer.training.decoder import Decoder
+from p2ptrain.trainer.training.memory import is_out_of_memory, limit_gpu_memory, peak_bytes, reset_peak
 from p2ptrain.trainer.training.muon import Muon, muon_groups
 from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.weights.blobs import MemoryBlobs
 
 EXAMPLES = 1024
 """The plain loop holds this many on the device, so it never waits for data."""
@@ -52,6 +58,11 @@ PAGING = 2.0
 
 CHECKED_STEPS = 2
 
+TUNING_TOKENS = 16_384
+"""Whole steps of a large model would take minutes to tune."""
+
+GO_ON: Seconds = 0.0
+
 SHAPE_NAMES = (("num_hidden_layers", "n_layer"), ("hidden_size", "n_embd"))
 
 PEAK_SIZE = {"cpu": 1024, "cuda": 8192}
@@ -63,6 +74,7 @@ PEAK_S: Seconds = 1.0
 class TextProfile(Struct, frozen=True):
     """What a loop found while starting.
 
+    is_last: whether the loop has no further way to tune.
     flops: operations per token, forwards and backwards. peak: those per second of a large matrix product.
     loss_error, cosine: after a few steps here and in plain float32 on the CPU, the relative difference of the
         losses, and the cosine between the changes of the weights.
@@ -70,6 +82,7 @@ class TextProfile(Struct, frozen=True):
 
     device: str
     choices: str
+    is_last: bool = True
     flops: float = 0.0
     peak: float = 0.0
     loss_error: float = 0.0
@@ -86,19 +99,21 @@ class TextTurn(Struct, frozen=True):
 
 
 class PlainTextLoop:
-    """What a careful person would write: autocast, fused AdamW, the best micro-batch, all of it compiled."""
+    """A careful person's loop: autocast, fused AdamW, the best micro-batch, compiled layers and loss."""
 
     def __init__(self, setup: Setup) -> None:
         task, self.device = find("text"), choose(setup.device)
         self._cfg, self._dtype = task.configure(setup.task_config), Room.of(self.device, setup).dtype
         torch.set_float32_matmul_precision("highest" if setup.precision == "f32" else "high")
+        limit_gpu_memory(self.device, setup.gpu_memory)
         with room_for(self.device, setup):
             self._net: Any = task.model(self._cfg).to(self.device).train()
         data: Any = task.data(self._cfg, "train")
         self._examples = torch.stack([data[at % len(data)] for at in range(EXAMPLES)]).to(self.device)
         self._optimizers = self._build_optimizers()
         self._scaler = torch.amp.GradScaler(self.device.type, enabled=self._dtype == torch.float16)
-        self._loss: Callable[[Tensor], Tensor] = self._eager_loss
+        self._layers = Decoder(self._net)
+        self._loss: Callable[[Tensor, Tensor], Tensor] = _cross_entropy
         self._size, self._compiles = 1, bool(setup.compile)
 
     def _build_optimizers(self) -> list[torch.optim.Optimizer]:
@@ -107,18 +122,22 @@ class PlainTextLoop:
             return [torch.optim.AdamW(others["params"] + matrices["params"], self._cfg.rate, fused=True)]
         # Torch's Muon always computes in bf16, and one matrix at a time. Ours is never slower.
         muon = Muon([matrices], self._cfg.rate)
-        muon.dtype = torch.bfloat16 if self._dtype == torch.bfloat16 else torch.float32
+        muon.dtype = muon.state_dtype = torch.bfloat16 if self._dtype == torch.bfloat16 else torch.float32
         return [muon, torch.optim.AdamW(others["params"], self._cfg.rate, fused=True)]
 
-    def _eager_loss(self, batch: Tensor) -> Tensor:
-        net, inputs = self._net, batch[:, :-1]
-        with torch.autocast(self.device.type, self._dtype) if self._dtype != torch.float32 else nullcontext():
-            logits = net(input_ids=inputs, use_cache=False).logits if self._cfg.model else net(inputs)
-            return cross_entropy(logits.flatten(0, 1).float(), batch[:, 1:].flatten())
-
     def _backward(self, batch: Tensor) -> None:
-        loss = self._loss(batch) * (len(batch) / self._cfg.batch_size)
-        self._scaler.scale(loss).backward()
+        net, inputs = self._net, batch[:, :-1]
+        is_mixed = self._dtype != torch.float32
+        with self._layers.applied():
+            with (
+                torch.autocast(self.device.type, self._dtype, cache_enabled=False)
+                if is_mixed
+                else nullcontext()
+            ):
+                logits = net(input_ids=inputs, use_cache=False).logits if self._cfg.model else net(inputs)
+            loss = self._loss(logits, batch[:, 1:]) * (len(batch) / self._cfg.batch_size)
+            del logits
+            self._scaler.scale(loss).backward()
 
     def step(self) -> int:
         """Return the tokens."""
@@ -142,47 +161,67 @@ class PlainTextLoop:
                 raise
             return inf
 
-    def start(self) -> TextProfile:
+    def ways(self) -> Iterator[TextProfile]:
+        self._layers.recomputes = self.device.type != "cpu"
         self._backward(self._examples[:1])
         for optimizer in self._optimizers:  # their state takes memory too
             optimizer.step()
         batch, is_cpu = self._cfg.batch_size, self.device.type == "cpu"
         most = max(1, CPU_TOKENS_MAX // self._cfg.context) if is_cpu else batch
-        sizes = [size for size in (2**power for power in range(11)) if batch % size == 0 and size <= most]
-        eager_s = inf
-        for size in sizes:
-            seconds = self._example_s(size)
-            if seconds > PAGING * eager_s:
-                break
-            eager_s, self._size = min((eager_s, self._size), (seconds, size))
-        compiled = self._compile(eager_s) if self._compiles else "not compiled"
-        choices = f"micro-batches of {self._size}, {str(self._dtype).removeprefix('torch.')}, {compiled}"
-        return TextProfile(
-            describe(self.device), choices, self._flops(), matrix_peak(self.device, self._dtype)
+        eager_s = self._fit(
+            [size for size in (2**at for at in range(11)) if batch % size == 0 and size <= most]
         )
+        yield self._profile("not compiled", is_last=not self._compiles)
+        yield self._profile(self._compile(eager_s), is_last=True)
+
+    def _fit(self, sizes: list[int]) -> Seconds:
+        """Choose the fastest of these micro-batches, and compute activations twice only if none fits."""
+        best_s = inf
+        for self._layers.recomputes in (False, True):
+            for size in sizes:
+                seconds = self._example_s(size)
+                if seconds == inf or seconds > PAGING * best_s:
+                    break
+                best_s, self._size = min((best_s, self._size), (seconds, size))
+            if best_s < inf:
+                break
+        return best_s
 
     def _compile(self, eager_s: Seconds) -> str:
-        self._loss, outcome = torch.compile(self._eager_loss), "faster without compiling"
+        eager = self._size, self._layers.recomputes
+        self._loss, self._layers.is_compiled = torch.compile(_cross_entropy), True
+        outcome = "faster without compiling"
         try:
-            if self._example_s(self._size) < eager_s:
+            if self._fit([1] if self._layers.recomputes else [self._size]) < eager_s:
                 return "compiled"
         except RuntimeError as error:
             outcome = f"not compiled: {first_line(error)}"
-        self._loss = self._eager_loss
+        self._loss, self._layers.is_compiled = _cross_entropy, False
+        self._size, self._layers.recomputes = eager
         return outcome
 
-    def _flops(self) -> float:
-        """Count as Kaplan 2020 does. A frozen matrix needs no gradient of its own, which saves a third."""
-        net, total = self._net, 0.0
-        for module in net.modules():
-            weight = getattr(module, "weight", None)
-            if isinstance(weight, Tensor) and weight.ndim == 2 and not isinstance(module, nn.Embedding):
-                values = getattr(module, "in_features", 0) * getattr(module, "out_features", 0)
-                is_wrapper = hasattr(module, "base_layer")
-                total += (not is_wrapper) * (values or weight.numel()) * (6 if weight.requires_grad else 4)
-        shape = net.config.get_text_config().to_dict() if self._cfg.model else net.transformers_config()
-        layers, width = (shape.get(one, shape.get(other, 0)) for one, other in SHAPE_NAMES)
-        return float(total + 6 * layers * width * self._cfg.context)
+    def _profile(self, compiled: str, *, is_last: bool) -> TextProfile:
+        words = [f"micro-batches of {self._size}", str(self._dtype).removeprefix("torch."), compiled]
+        choices = ", ".join(words + ["activations computed twice"] * self._layers.recomputes)
+        return TextProfile(describe(self.device), choices, is_last, _flops(self._net, self._cfg))
+
+
+def _cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
+    return cross_entropy(logits.flatten(0, 1).float(), targets.flatten())
+
+
+def _flops(net: Any, cfg: Any) -> float:
+    """Count as Kaplan 2020 does. A frozen matrix needs no gradient of its own, which saves a third."""
+    total = 0.0
+    for module in net.modules():
+        weight = getattr(module, "weight", None)
+        if isinstance(weight, Tensor) and weight.ndim == 2 and not isinstance(module, nn.Embedding):
+            values = getattr(module, "in_features", 0) * getattr(module, "out_features", 0)
+            is_wrapper = hasattr(module, "base_layer")
+            total += (not is_wrapper) * (values or weight.numel()) * (6 if weight.requires_grad else 4)
+    shape = net.config.get_text_config().to_dict() if cfg.model else net.transformers_config()
+    layers, width = (shape.get(one, shape.get(other, 0)) for one, other in SHAPE_NAMES)
+    return float(total + 6 * layers * width * cfg.context)
 
 
 class OurLoop:
@@ -199,20 +238,52 @@ class OurLoop:
         self._samples = next(self._reports).samples
         return (self._samples - before) * trainer.context
 
-    def start(self) -> TextProfile:
+    def ways(self) -> Iterator[TextProfile]:
         tuner, trainer = self._run.engine.tuner, self._run.parts.trainer
         assert isinstance(trainer, Trainer)
         while tuner is not None and not tuner.is_settled:
             self.step()
         choices = "; ".join([str(tuner), *(one for one in self._run.notices if "not compiled" in one)])
-        return TextProfile(self._run.device, choices)
+        yield TextProfile(self._run.device, choices)
+
+
+class OurSteps:
+    """A trainer's bare steps: first uncompiled, so that there is a figure soon."""
+
+    def __init__(self, setup: Setup) -> None:
+        parts = parts_of_task(setup)
+        assert isinstance(parts.trainer, Trainer)
+        self._setup, self._trainer, self.device = setup, parts.trainer, parts.device
+        self._cfg = find("text").configure(setup.task_config)
+        self._engine = Engine(setup, MemoryBlobs(), build=lambda _: parts)
+
+    def step(self, examples: int = 0) -> int:
+        before = self._trainer.samples
+        self._engine.perform(Train(1, batch=examples))
+        return (self._trainer.samples - before) * self._trainer.context
+
+    def ways(self) -> Iterator[TextProfile]:
+        trainer = self._trainer
+        for compiles in (False, True):
+            slowed.pop("compiler", "")
+            self._engine.tune(replace(self._setup, compile=compiles))
+            while (tuner := self._engine.tuner) is not None and not tuner.is_settled:
+                self.step(min(trainer.batch_size, max(1, TUNING_TOKENS // trainer.context)))
+            reasons = [one for cause, one in slowed.items() if compiles or cause != "compiler"]
+            is_last = compiles or not self._setup.compile
+            choices = "; ".join([str(tuner), *reasons])
+            yield TextProfile(describe(self.device), choices, is_last, _flops(trainer.net, self._cfg))
+
+
+Loop = PlainTextLoop | OurLoop | OurSteps
+LOOPS: dict[str, type[Loop]] = {"plain": PlainTextLoop, "ours": OurLoop, "steps": OurSteps}
 
 
 def check(setup: Setup) -> TextProfile:
     """Compare a few steps on the device, compiled if possible, with plain float32 on the CPU."""
-    results, settings = [], setup.task_config | {"batch_size": 2}
-    for local in ({}, {"device": "cpu", "precision": "f32"}):
-        parts = parts_of_task(replace(setup, task_config=settings, **local))
+    results = []
+    for local in ({"device": "cpu", "precision": "f32"}, {}):  # the last sets torch's precision of products
+        parts = parts_of_task(replace(setup, **local))
         trainer = parts.trainer
         assert isinstance(trainer, Trainer)
         trainer.compute_mode.bf16 |= not local and Room.of(parts.device, setup).dtype == torch.bfloat16
@@ -222,12 +293,14 @@ def check(setup: Setup) -> TextProfile:
             losses = [float(trainer.take_step()) for _ in range(CHECKED_STEPS)]
         results.append((losses[-1], trainer.vector.flat.cpu() - before))
         del parts, trainer
-    (loss, change), (exact_loss, exact) = results
+    (exact_loss, exact), (loss, change) = results
     cosine = float(cosine_similarity(change.double(), exact.double(), 0, 1e-30))
-    return TextProfile("", "", loss_error=abs(loss / exact_loss - 1), cosine=cosine)
+    device = choose(setup.device)
+    peak = matrix_peak(device, Room.of(device, setup).dtype)
+    return TextProfile(describe(device), "", peak=peak, loss_error=abs(loss / exact_loss - 1), cosine=cosine)
 
 
-def take_turn(loop: PlainTextLoop | OurLoop, seconds: Seconds) -> TextTurn:
+def take_turn(loop: Loop, seconds: Seconds) -> TextTurn:
     """Train for a duration, finishing the last step."""
     is_cuda = loop.device.type == "cuda"
     torch.cuda.reset_peak_memory_stats(loop.device) if is_cuda else reset_peak()
@@ -267,15 +340,18 @@ def _serve(pipe: BaselinePipe, kind: str) -> None:
     folders.set_user_data(setup.own_data)
     swarm_files.use(setup.file_folder)
     torch.set_num_threads(setup.threads)
-    keep_compiled_code()
     keep_freed_memory()
     if kind == "check":
         return pipe.send(check(setup))
-    loop = PlainTextLoop(setup) if kind == "plain" else OurLoop(setup)
-    pipe.send(loop.start())
-    release_freed_memory()
-    for seconds in pipe.each(float):
-        pipe.send(take_turn(loop, seconds))
+    loop = LOOPS[kind](setup)
+    ways = loop.ways()
+    for seconds in chain([GO_ON], pipe.each(float)):
+        if seconds == GO_ON:
+            profile = next(ways)
+            release_freed_memory()
+            pipe.send(profile)
+        else:
+            pipe.send(take_turn(loop, seconds))
     return None
 
 

@@ -23,7 +23,7 @@ from p2ptrain.cli.common.progress import status_line
 from p2ptrain.cli.common.terminal import Terminal
 from p2ptrain.operations import frontend
 from p2ptrain.protocol.errors import ConfigError, ControlError, NotRunningError
-from p2ptrain.system import garbage
+from p2ptrain.system import garbage, torch_settings
 
 frontend.install(Terminal())
 
@@ -282,6 +282,7 @@ def enable_escape_codes() -> None:
 
 def main() -> None:
     garbage.put_off()
+    torch_settings.apply()
     sys.exit(run_command())
 
 

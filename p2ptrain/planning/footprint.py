@@ -21,25 +21,28 @@ from p2ptrain.trainer.training.decoder import decoder_layers
 WORKSPACE_BYTES = 50 * 10**6
 """cuBLAS's workspaces, and what the allocator rounds up (measured)."""
 
-FILLED_MAX = 0.9
+FILLED_MAX = 0.95
 """The share of the room that a larger micro-batch can fill. Freed activations leave gaps (measured)."""
 
 QUANTISED_BYTES = 0.52
 """Of a 4-bit weight, with its share of the scales (Dettmers 2023)."""
 
-STATE_BYTES = {"sgd": 0, "momentum": 4, "nesterov": 4, "rmsprop": 4, "adagrad": 4, "muon": 2}
-"""An optimiser's state for each value of a hidden matrix. All kinds of Adam have 8."""
+STATE_BYTES = {"sgd": 0, "momentum": 4, "nesterov": 4, "rmsprop": 4, "adagrad": 4}
+"""An optimiser's state for each value. Other kinds of Adam have 8."""
+
+SMALL_STATE_BYTES = {"adamw": (4, 4), "muon": (2, 4)}
+"""The same for those whose state can wait in RAM: for a hidden matrix, and for the rest."""
 
 
 class Layout(Struct, frozen=True):
     """How a step is taken: the examples in a micro-batch, and the two ways to trade speed for memory."""
 
     micro_batch: int = 1
+    has_state_in_ram: bool = False
     recomputes: bool = False
-    keeps_copies: bool = True
 
 
-SMALLEST = Layout(recomputes=True, keeps_copies=False)
+SMALLEST = Layout(has_state_in_ram=True, recomputes=True)
 
 
 class Footprint(Struct, frozen=True, kw_only=True):
@@ -92,7 +95,7 @@ class Footprint(Struct, frozen=True, kw_only=True):
     def layout(self, room_bytes: float, examples: int) -> Layout | None:
         """Return what the tuner will choose for steps of so many examples; None if nothing fits."""
         sizes = [-(-examples // 2**power) for power in range(examples.bit_length() + 1)]
-        for way in (Layout(), Layout(recomputes=True), SMALLEST):
+        for way in (Layout(), Layout(has_state_in_ram=True), Layout(recomputes=True), SMALLEST):
             for size in sizes:
                 layout = replace(way, micro_batch=size)
                 if self.gpu_bytes(layout) <= room_bytes * (FILLED_MAX if size > 1 else 1):
@@ -103,13 +106,23 @@ class Footprint(Struct, frozen=True, kw_only=True):
         """Return the most that torch holds at once, in a step or while that is checked."""
         tokens = layout.micro_batch * self.context
         head = self.vocabulary * self.width
-        cast = self.adapters if self.is_large_base else self.in_products
-        copies = 2 * (cast if layout.keeps_copies else min(cast, head)) * (self.value_bytes == 2)
+        # A single example, as in a check or an evaluation, casts the output layer.
+        cast = 2 * head * (self.value_bytes == 2 and not self.is_large_base)
         logits = 2 * self.value_bytes * min(tokens * self.vocabulary, LOGITS_AT_ONCE)
-        in_step = copies + logits + tokens * self._token_bytes(layout.recomputes)
-        # The plain step has two whole gradients of the embedding besides the sum.
-        in_check = 8 * head * (not self.adapters) + tokens * self._token_bytes(recomputes=True)
-        return round(self._resident_bytes + max(in_step, in_check) + WORKSPACE_BYTES)
+        in_step = cast + logits + tokens * self._token_bytes(layout.recomputes)
+        state = self.state_bytes - self.movable_bytes * layout.has_state_in_ram
+        return round(self._resident_bytes + state + in_step + WORKSPACE_BYTES)
+
+    @property
+    def movable_bytes(self) -> int:
+        """The part of the optimiser's state that can wait in RAM."""
+        return self.state_bytes * (self.optimizer in SMALL_STATE_BYTES)
+
+    @property
+    def state_bytes(self) -> int:
+        hidden, rest = SMALL_STATE_BYTES.get(self.optimizer) or [STATE_BYTES.get(self.optimizer, 8)] * 2
+        in_layers = self.adapters or self.in_layers
+        return hidden * in_layers + rest * (self.trained - in_layers)
 
     @property
     def _base_value_bytes(self) -> int:
@@ -117,13 +130,12 @@ class Footprint(Struct, frozen=True, kw_only=True):
 
     @property
     def _resident_bytes(self) -> float:
-        """Weights, gradient and the optimiser's state."""
-        state = STATE_BYTES.get(self.optimizer, 8)
-        outer = self.parameters - self.in_layers
+        """Weights and gradient."""
         if not self.adapters:
-            return (8 + state) * self.in_layers + (16 if self.optimizer == "muon" else 8 + state) * outer
+            return 8 * self.parameters
+        outer = self.parameters - self.in_layers
         frozen = QUANTISED_BYTES if self.bits == 4 else self._base_value_bytes
-        return (8 + state) * self.adapters + frozen * self.in_layers + self._base_value_bytes * outer
+        return 8 * self.adapters + frozen * self.in_layers + self._base_value_bytes * outer
 
     def _token_bytes(self, recomputes: bool) -> int:
         layer = self.value_bytes * self.kept

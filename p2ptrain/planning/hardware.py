@@ -48,8 +48,8 @@ BYTES_PER_ACTIVATION, BYTES_PER_PARAMETER = 13.3, 87.0
 _PRODUCT_BYTES = 12
 """What a micro-batch's products move for each trained parameter, while they compute."""
 
-_CAST_BYTES = 12
-"""What a micro-batch moves for each parameter if no 16-bit copy is kept."""
+BUS_BYTES_PER_S = 6e9
+"""Between a gaming GPU and ordinary RAM: half of what eight lanes of PCIe 4 can carry (guess)."""
 
 _LAYER_LAUNCH_S: Seconds = 90 * 10e-6
 """A micro-batch takes 90 kernels for each layer (counted), and a CPU issues one in 10 us (guess)."""
@@ -108,12 +108,12 @@ class Hardware(Struct, frozen=True, kw_only=True):
         )
         activations = tokens * (model.layers * model.kept + model.vocabulary) * (1 if self.has_16_bits else 2)
         moved = BYTES_PER_ACTIVATION * model.traffic * activations
-        moved += _CAST_BYTES * model.trained * (not layout.keeps_copies)
         micro_batch_s = max(
             products_s + moved / self.bytes_per_s, _LAYER_LAUNCH_S * model.layers * model.traffic
         )
         passes = 4 / 3 if layout.recomputes else 1
-        return count * passes * micro_batch_s + BYTES_PER_PARAMETER * model.trained / self.bytes_per_s
+        bus_s = 2 * model.movable_bytes * layout.has_state_in_ram / BUS_BYTES_PER_S
+        return count * passes * micro_batch_s + BYTES_PER_PARAMETER * model.trained / self.bytes_per_s + bus_s
 
 
 def muon_flops(size: LlamaSize) -> float:

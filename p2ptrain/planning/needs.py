@@ -10,7 +10,10 @@ PROGRAM_BYTES = 1.5e9
 """The daemon, and a trainer with CUDA's libraries and the compiler (measured)."""
 
 COPY_BYTES = 8
-"""Per parameter, in RAM: the weights that are evaluated, and those that are fetched or rolled back to."""
+"""Per parameter, in RAM: weights that are mixed or fetched, or adapters that are merged for an export."""
+
+STATE_BYTES = {"adamw": 4.0, "muon": 2.2}
+"""Per parameter of a language model: the optimiser's state, which a small GPU leaves to the RAM."""
 
 
 class Needs(NamedTuple):
@@ -34,8 +37,13 @@ def needs_of(manifest: Manifest) -> Needs | None:
         return None
     # For a plan that does not say: weights, gradient and the usual optimiser.
     gpu = plan.gpu_bytes_min or (16 if manifest.task_config.get("model") else 11) * plan.parameters
-    shared = rounds.MEMORY_BYTES * (manifest.strategy == "diloco")
-    ram = round(PROGRAM_BYTES + (shared + COPY_BYTES) * plan.parameters)
+    has_rounds, has_adapters = manifest.strategy == "diloco", bool(manifest.task_config.get("lora"))
+    copies = rounds.MEMORY_BYTES * has_rounds + COPY_BYTES * (has_adapters or not has_rounds)
+    usual = "adamw" if manifest.task_config.get("model") else "muon"
+    state = STATE_BYTES.get(str(manifest.task_config.get("optimizer") or usual), 0) * (
+        manifest.task == "text"
+    )
+    ram = round(PROGRAM_BYTES + (copies + state) * plan.parameters)
     # A frozen base passes through RAM on its way to the GPU, and `export` and `swarm next` hold it there.
-    base = Costs(manifest).base_bytes * bool(manifest.task_config.get("lora"))
+    base = Costs(manifest).base_bytes * has_adapters
     return Needs(gpu, ram + base, ram + base + gpu, base)

@@ -1,5 +1,6 @@
 """Lets the toy learner use the real shared weights and their codec. Only this part of it needs numpy."""
 
+from collections.abc import Iterable
 from typing import Protocol
 
 import numpy as np
@@ -38,7 +39,7 @@ class ToyWeights:
         fragments.write(flat, fragment, values, adds=adds)
         self._toy.put(None, tuple(flat.tolist()))
 
-    def fill(self, slot: Ref, fragments: Fragments, parts: list[Values]) -> None:
+    def fill(self, slot: Ref, fragments: Fragments, parts: Iterable[Values]) -> None:
         flat = np.zeros(self.values)
         for at, values in enumerate(parts):
             fragments.write(flat, at, values, adds=False)

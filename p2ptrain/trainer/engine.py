@@ -498,7 +498,8 @@ class Engine:
     def _adopt(self, effect: effects.Adopt) -> Outcome:
         flat = self._trainer.vector.flat
         vector_ops.check_ranges(effect.ranges, len(flat))
-        values = vector_ops.overlay_ranges(flat, effect.ranges, self.weights.read(effect.ref))
+        adopted = flat if effect.ref == OWN else self.weights.read(effect.ref)
+        values = vector_ops.overlay_ranges(flat, effect.ranges, adopted)
         extras = None if effect.ranges or effect.ref == OWN else self.weights.extras.of(effect.ref)
         self._trainer.vector.load(values, extras)
         self._adopted = effect.ref

@@ -7,12 +7,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot
 
-from p2ptrain.trainer.training.lean import add_product, lean_form
+from p2ptrain.trainer.training.lean import add_product, lean_gradient
 
 LOGITS_AT_ONCE = 1 << 25
 CPU_LOGITS_AT_ONCE = 1 << 22
 TOKENS_MIN = 128
 """The size of a chunk. With fewer tokens, reading the output layer would take longer than multiplying."""
+
+_SMALLEST = {torch.bfloat16: 2.0**-126, torch.float16: 2.0**-24}
+"""A smaller chance would be 0, and its loss infinite. The gradient does not depend on it."""
 
 
 def classification(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
@@ -61,15 +64,13 @@ def next_token(
     kind = hidden.device.type
     dtype = torch.get_autocast_dtype(kind) if _is_autocast(kind) else weight.dtype
     with torch.autocast(kind, enabled=False) if _is_autocast(kind) else nullcontext():
-        lean = lean_form(weight)
         hidden = hidden.to(dtype)
-        values = (lean.values if lean else weight.detach()).to(dtype)
+        values = weight.detach().to(dtype)
         if rows is not None:
             values.data[rows.ids] = rows.values.data.to(dtype)
         if torch.is_grad_enabled():
             ids, trained = rows or (None, weight)
-            total = lean.gradient if lean else None
-            return _NextToken.apply(hidden, trained, targets, values, total, ids), targets[:0]
+            return _NextToken.apply(hidden, trained, targets, values, lean_gradient(weight), ids), targets[:0]
         found = []
         for part in _chunks(hidden, weight):
             logits = hidden[part] @ values.T
@@ -90,10 +91,12 @@ def _chunks(hidden: Tensor, weight: Tensor) -> list[slice]:
 def _nats_and_error(hidden: Tensor, weight: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Return the losses in float32, and their gradients in the logits, which take the logits' memory."""
     if hidden.dtype.itemsize == 2:
-        # Both kernels compute in float32 within, and together move a third of the bytes of the way below.
-        logits = hidden @ weight.T
-        nats = -logits.log_softmax(1).gather(1, targets[:, None]).float()
-        return nats[:, 0], logits.softmax(1).scatter_(1, targets[:, None], (-nats).expm1().to(logits.dtype))
+        # These kernels compute in float32 within, and move a quarter of the bytes of the way below.
+        error = (hidden @ weight.T).softmax(1)
+        right = error.gather(1, targets[:, None]).float().clamp_min(_SMALLEST[error.dtype])
+        # 16 bits cannot tell a likely token's chance from 1, but they can hold all the others'.
+        wrong = error.scatter_(1, targets[:, None], 0).sum(1, keepdim=True, dtype=torch.float32)
+        return (wrong / right).log1p()[:, 0], error.scatter_(1, targets[:, None], -wrong.to(error.dtype))
     logits = weight @ hidden.T  # a CPU multiplies faster with short rows (measured)
     shifted = logits.sub_(logits.amax(0, keepdim=True))
     right = shifted.gather(0, targets[None])

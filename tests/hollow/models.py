@@ -17,7 +17,6 @@ from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.hollow.card import counter
 from tests.hollow.shapes import config_json
 from tests.trainer.helpers import InspectedEngine
@@ -50,6 +49,9 @@ def model(cfg):
         net.to(room.current().dtype)
     net.to_empty(device="cpu")
     net.lm_head.weight = net.model.embed_tokens.weight
+    if not cfg.lora:
+        for one in net.parameters():
+            one.data.zero_()  # so that they take RAM, as loaded ones do
     return pretrained.with_adapters(net, SimpleNamespace(revision=""), cfg.lora) if cfg.lora else net
 
 
@@ -60,13 +62,14 @@ def data(cfg, split):
 task = Task("hollow", "1", model, data, text.loss, Config)
 
 
-def engine(shape="350m", compiles=False, checkpoints=None, **settings):
+def engine(shape="350m", compiles=False, checkpoints=None, blobs=None, share=None, folder="", **settings):
     """Its clock counts kernels, so the tuner takes the largest micro-batch that fits."""
     torch.backends.cuda.enable_flash_sdp(False)  # as in the wheels for Windows
     settings = {"shape": shape, "optimizer": "muon" if shape in SIZES else "adamw"} | settings
     local = {"threads": 1, "precision": "auto", "compile": compiles, "steps": 10**5, "costs": False}
-    setup = Setup(task=f"{__name__}:task", task_config=settings, **local)
-    one = InspectedEngine(setup, MemoryBlobs(), checkpoints, clock=lambda: counter("kernels").value / 100)
+    setup = Setup(task=f"{__name__}:task", task_config=settings, checkpoint_folder=str(folder), **local)
+    options = {"clock": lambda: counter("kernels").value / 100} | ({"share": share} if share else {})
+    one = InspectedEngine(setup, blobs, checkpoints, **options)
     with mock.patch("p2ptrain.trainer.training.tuner.Tuner._recall", return_value=False):
         one.tune(setup)
     return one

@@ -30,19 +30,24 @@ def nothing_is_slowed():
 # -- the step ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("keeps_copies", [True, False])
+@pytest.mark.parametrize("halves", [True, False])
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
-def test_each_parameter_gets_the_plain_gradient(gpt, precision, keeps_copies):
+def test_each_parameter_gets_the_plain_gradient(gpt, precision, halves):
     trainer = gpt(task_config=PAIRS, precision=precision).trainer
-    trainer.lean.keeps_copies = keeps_copies
-    batches, gradients = trainer.coming_batches(2, 1), []
-    for is_plain in (False, True):
+    trainer.lean.halves = halves
+    batches = trainer.coming_batches(2, 1)
+
+    def gradients(*, is_plain):
         trainer.trial_pass(batches, is_plain=is_plain)
-        gradients.append([one.grad.clone() for one in trainer.net.parameters()])
+        return [one.grad.clone() for one in trainer.net.parameters()]
+
     assert trainer.is_lean
-    errors = step_check.relative_errors(*gradients)
+    lean, checked = gradients(is_plain=False), gradients(is_plain=True)
+    trainer.lean.is_enabled = False
+    errors = step_check.relative_errors(lean, gradients(is_plain=True))
     assert 0 < errors.max() < 0.03
     assert errors.median() < step_check.LEAN.median / 3
+    assert step_check.relative_errors(lean, checked).max() <= errors.max()
 
 
 def test_the_gradients_of_many_micro_batches_are_summed_in_32_bits():
@@ -254,7 +259,7 @@ def test_a_gpu_that_disagrees_with_itself_stops(gpt):
 
 
 def test_a_member_on_windows_says_that_triton_is_missing(gpt, monkeypatch):
-    monkeypatch.setattr("p2ptrain.trainer.training.tuner.has_compiler", lambda _: False)
+    monkeypatch.setattr("p2ptrain.trainer.training.decoder.find_spec", lambda _: None)
     with plugged_in(Gpu()):
         one = gpt(task_config={"batch_size": 1}, precision="auto")
         one.tune(Setup(task="toys:gpt", compile="auto"))

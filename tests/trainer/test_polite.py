@@ -1,7 +1,9 @@
 """Training beside a desktop: memory, rests, precision, sleep and idle cards."""
 
 import ctypes
+import os
 import struct
+import subprocess
 import sys
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -89,11 +91,26 @@ def test_a_card_that_must_rest_takes_small_micro_batches_meanwhile(gpt):
             assert len(rests) == count
 
 
-def test_windows_compiles_only_with_triton(monkeypatch):
-    monkeypatch.setattr(decoder, "sys", SimpleNamespace(platform="win32"))
-    for spec in (None, "triton-windows"):
-        monkeypatch.setattr(decoder, "find_spec", {"triton": spec}.get)
-        assert decoder.has_compiler(torch.device("cuda")) == bool(spec)
+@pytest.mark.parametrize("spec", [None, "triton-windows"])
+@pytest.mark.parametrize("capability", [(6, 1), (7, 5)])
+def test_the_extra_is_advised_only_where_triton_would_help(monkeypatch, spec, capability):
+    monkeypatch.setattr(decoder, "find_spec", {"triton": spec}.get)
+    with plugged_in(Gpu(capability=capability)) as gpu:
+        obstacle = decoder.compiling_obstacle(gpu.device)
+    assert (obstacle == "") == (capability == (7, 5) and bool(spec))
+    assert ("extra `gpu`" in obstacle) == (capability == (7, 5) and not spec)
+
+
+def test_a_command_says_where_compiled_code_goes_before_torch_is_imported():
+    script = (
+        "from p2ptrain.cli.main import main; from p2ptrain.system import caches\n"
+        "def show(): from torch._inductor.runtime.cache_dir_utils import cache_dir; "
+        "print(cache_dir() == str(caches.path() / 'compiled'))\n"
+        "try: main()\nfinally: show()"
+    )
+    environment = {name: one for name, one in os.environ.items() if not name.startswith("TORCHINDUCTOR")}
+    printed = subprocess.check_output([sys.executable, "-c", script, "--version"], env=environment, text=True)
+    assert printed.split()[-1] == "True"
 
 
 def test_a_second_card_is_named_unless_the_user_chose(monkeypatch):

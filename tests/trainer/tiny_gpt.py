@@ -36,7 +36,6 @@ def gpt(engine, monkeypatch, tmp_path):
     task = Task("gpt", "1", lambda _: Llama(SIZE), data, lambda net, batch: text.loss(net, *batch), Config)
     monkeypatch.setattr(sys.modules["toys"], "gpt", task, raising=False)
     monkeypatch.setattr("p2ptrain.system.caches.path", lambda: tmp_path)
-    monkeypatch.setattr(tuner, "keep_compiled_code", lambda: None)
     monkeypatch.setattr(tuner, "cpu_has_bf16", lambda: False)
     return lambda **local: engine("toys:gpt", **local)
 

@@ -1,13 +1,18 @@
 """Cuts the trained values of a model into fragments, and a fragment into slices."""
 
+from collections.abc import Iterable, Iterator, Sequence
 from math import prod
 from typing import Any, Protocol
+
+import numpy as np
 
 from p2ptrain.protocol.shared_effects import WHOLE, Span
 from p2ptrain.trainer.diloco.rule import BLOCK, Values
 
 RUNS_MIN = 64
 """A small model gets shorter runs, so that its fragments are still about equal."""
+
+_TURNS_AT_ONCE = 64
 
 
 class Fragments:
@@ -33,6 +38,14 @@ class Fragments:
         """Return a fragment's values, in order, as views of a flat tensor or array."""
         runs = flat[: self._dealt].reshape(-1, self.count, self._run)[:, fragment]
         return [runs, flat[self._dealt : self.values]] if fragment == self.count - 1 else [runs]
+
+    def joined(self, fragments: Sequence[Values]) -> Iterator[Values]:
+        """Yield all values in the model's order, a few megabytes at a time."""
+        size = self._dealt // self.count
+        for at in range(0, size, _TURNS_AT_ONCE * self._run):
+            runs = [one[at:size][: _TURNS_AT_ONCE * self._run].reshape(-1, self._run) for one in fragments]
+            yield np.stack(runs, 1).reshape(-1)
+        yield fragments[-1][size:]
 
     def write(self, flat: Any, fragment: int, values: Any, *, adds: bool) -> None:
         """Replace a fragment of `flat` by `values` of the same type, or add them to it."""
@@ -64,5 +77,5 @@ class LocalWeights(Protocol):
 
     def write(self, fragments: Fragments, fragment: int, values: Values, *, adds: bool) -> None: ...
 
-    def fill(self, slot: Any, fragments: Fragments, parts: list[Values]) -> None:
+    def fill(self, slot: Any, fragments: Fragments, parts: Iterable[Values]) -> None:
         """Fill a slot with the local weights, in which all fragments are replaced."""

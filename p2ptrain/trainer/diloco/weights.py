@@ -2,7 +2,7 @@
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -286,13 +286,14 @@ class SharedWeights:
     def _open(self, effect: shared_effects.OpenShared) -> Reply:
         fragments = Fragments(self._local.values, effect.fragments)
         if effect.snapshot is not None:
-            self._hold(*self._read_snapshot(effect.snapshot, effect.snapshot_parts, fragments))
+            self._hold_instead(
+                partial(self._read_snapshot, effect.snapshot, effect.snapshot_parts, fragments)
+            )
             self._label = effect.label
             self._moves.extend((at, values, False) for at, values in enumerate(self._shared))
             self.settle()
         elif effect.is_fresh or len(self._shared) != effect.fragments:
-            shared = [self._local.read(fragments, at) for at in range(fragments.count)]
-            self._hold(_finite(shared), [np.zeros(len(values), "<u2") for values in shared])
+            self._hold_instead(partial(self._read_local, fragments))
             self._label = effect.label
             if effect.is_keyframe:
                 self._round()
@@ -303,12 +304,12 @@ class SharedWeights:
     def _read(self, effect: shared_effects.ReadShared) -> Reply:
         blob = effect.snapshot
         fragments = self._fragments
-        shared = (
-            self._shared if blob is None else self._read_snapshot(blob, effect.snapshot_parts, fragments)[0]
-        )
+        shared: Iterable[Values] = self._shared
+        if blob is not None:
+            shared = (one.weights for one in self._read_snapshot(blob, effect.snapshot_parts, fragments))
         if effect.out == OWN:
+            self._moves.extend([(at, values, False) for at, values in enumerate(shared)])
             self._sent.clear()
-            self._moves.extend((at, values, False) for at, values in enumerate(shared))
             self.settle()
         else:
             self._local.fill(effect.out, fragments, shared)
@@ -329,9 +330,10 @@ class SharedWeights:
 
     def _read_snapshot(
         self, blob: BlobId, parts: tuple[BlobId, ...], fragments: Fragments
-    ) -> tuple[list[Values], list[Bits]]:
-        if parts:
-            return self._read_parts(parts, fragments)
+    ) -> Iterator[snapshot.Fragment]:
+        return self._read_parts(parts, fragments) if parts else self._read_whole(blob, fragments)
+
+    def _read_whole(self, blob: BlobId, fragments: Fragments) -> Iterator[snapshot.Fragment]:
         data = self._pieces.read(blob)
         count = fragments.values
         if len(data) not in (4 * count, 6 * count):
@@ -342,17 +344,34 @@ class SharedWeights:
             np.frombuffer(data, "<u2", offset=4 * count) if len(data) > 4 * count else np.zeros(count, "<u2")
         )
         _finite([shared, rule.from_bfloat16(bits)])
-        return [part.copy() for part in np.split(shared, ends)], [
-            part.copy() for part in np.split(bits, ends)
-        ]
+        for weights, velocity in zip(np.split(shared, ends), np.split(bits, ends), strict=True):
+            yield snapshot.Fragment(weights.copy(), velocity.copy())
 
-    def _read_parts(self, parts: tuple[BlobId, ...], fragments: Fragments) -> tuple[list[Values], list[Bits]]:
-        found = []
+    def _read_parts(self, parts: tuple[BlobId, ...], fragments: Fragments) -> Iterator[snapshot.Fragment]:
         for at, blob in enumerate(parts):
-            found.append(snapshot.read(self._pieces.read(blob)))
-            if len(parts) != fragments.count or len(found[at].weights) != fragments.size(at):
+            found = snapshot.read(self._pieces.read(blob))
+            if len(parts) != fragments.count or len(found.weights) != fragments.size(at):
                 raise WeightsError("that is not a snapshot of this model")
-        return [one.weights for one in found], [one.velocity for one in found]
+            yield found
+
+    def _read_local(self, fragments: Fragments) -> Iterator[snapshot.Fragment]:
+        for at in range(fragments.count):
+            (values,) = _finite([self._local.read(fragments, at)])
+            yield snapshot.Fragment(values, np.zeros(len(values), "<u2"))
+
+    def _hold_instead(self, read: Callable[[], Iterator[snapshot.Fragment]]) -> None:
+        """There is no room for two sets of weights, so the new one is read twice: first only to check it."""
+        if self._shared:
+            deque(read(), maxlen=0)
+        # Other threads may go on to queue jobs and to aggregate, for which the fragments must stay.
+        self._shared = [values[:0].copy() for values in self._shared]
+        self._velocity = []
+        self._undo.clear()
+        found: list[snapshot.Fragment] = []
+        try:
+            found = list(read())
+        finally:
+            self._hold([one.weights for one in found], [one.velocity for one in found])
 
     def _hold(self, shared: list[Values], velocity: list[Bits]) -> None:
         self._shared = shared

@@ -25,14 +25,18 @@ class ScriptVector(Vector):
 
     def __init__(self, net: nn.Module, *, with_frozen: bool = False) -> None:
         super().__init__(net, gradients=False, with_frozen=with_frozen, is_foreign=True)
+        self._share_parameters(net)
 
-    def _bind_parameters(self, net: nn.Module, floats: dict[str, Tensor]) -> None:
+    def _bind_parameter(self, parameter: nn.Parameter, view: Tensor) -> None:
+        """Leave it its own storage; see `_share_parameters`."""
+
+    def _share_parameters(self, net: nn.Module) -> None:
         self._places = list[tuple[Callable[[], Tensor], Tensor]]()
         modules, parameters = dict(net.named_modules()), dict(net.named_parameters())
         for entry, view in self.views(self.flat):
             if entry.name not in parameters:
                 continue
-            tensor, (owner, _, name) = floats[entry.name], entry.name.rpartition(".")
+            tensor, (owner, _, name) = parameters[entry.name], entry.name.rpartition(".")
             self._places.append((partial(getattr, modules[owner], name), view))
             is_alike = (tensor.dtype, tensor.device, tensor.stride()) == (
                 view.dtype,

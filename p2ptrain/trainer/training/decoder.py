@@ -17,9 +17,12 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from p2ptrain.system import caches
+from p2ptrain.system.installation import extra_hint
 from p2ptrain.trainer.interruption import Interrupted, interruptible
 from p2ptrain.trainer.job_object import ending_children_at_exit
+
+TRITON_CAPABILITY = (7, 0)
+"""The oldest NVIDIA GPUs for which torch compiles."""
 
 _OPTIONS = {
     "fallback_random": True,  # the same dropout as uncompiled, or the two could not be compared
@@ -35,18 +38,14 @@ def decoder_layers(net: nn.Module) -> list[nn.Module]:
     return [module for module in net.modules() if type(module).__name__ in names]
 
 
-def has_compiler(device: torch.device) -> bool:
-    """Torch's wheels for Windows bring no Triton, and few of its users have Microsoft's C++ compiler."""
-    if sys.platform != "win32":
-        return True
-    return bool(find_spec("triton") if device.type == "cuda" else shutil.which(os.environ.get("CXX", "cl")))
-
-
-def keep_compiled_code() -> None:
-    """Torch's own cache is in a temporary folder, and its pool of compilers would take a gigabyte."""
-    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(caches.folder() / "compiled"))
-    os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")
-    os.environ.setdefault("TRITON_DEFAULT_FP_FUSION", "1")  # Triton 3.9 warns that this default will end
+def compiling_obstacle(device: torch.device) -> str:
+    """Return why nothing can be compiled for a device, if that is known beforehand."""
+    if device.type != "cuda":  # few users of Windows have Microsoft's C++ compiler
+        is_missing = sys.platform == "win32" and not shutil.which(os.environ.get("CXX", "cl"))
+        return "no C++ compiler was found" * is_missing
+    if torch.cuda.get_device_capability(device) < TRITON_CAPABILITY and torch.version.hip is None:
+        return "Triton does not support this GPU"
+    return "" if find_spec("triton") else f"Triton is missing; {extra_hint('gpu')}"
 
 
 @contextmanager

@@ -5,9 +5,9 @@ from math import sqrt
 from typing import Any
 
 import torch
-from torch import Tensor, nn, optim
+from torch import Tensor, nn
 
-from p2ptrain.trainer.training.lean import zeros_in_one_block
+from p2ptrain.trainer.training.small_state import SmallStateOptimizer
 
 POLYNOMIAL = (3.4445, -4.775, 2.0315)
 ITERATIONS = 5
@@ -45,7 +45,7 @@ def muon_groups(net: nn.Module) -> list[dict[str, Any]]:
     return [{"params": found, "orthogonal": is_hidden} for is_hidden, found in groups.items()]
 
 
-class Muon(optim.Optimizer):
+class Muon(SmallStateOptimizer):
     """Muon for groups marked `orthogonal` and AdamW for the rest, both with decoupled weight decay.
 
     Muon replaces a matrix's momentum with the nearest orthogonal matrix (Jordan 2024). Updates are scaled to
@@ -60,45 +60,21 @@ class Muon(optim.Optimizer):
     Attributes:
         is_quick: whether it lags less behind the gradient; see `QUICK_LEAD`.
         dtype: of the orthogonalisation.
-        momentum_dtype: of the hidden matrices' momentum. bf16 is enough: a step changes it by a twentieth,
-            and only its direction is used.
     """
 
     is_quick = False
-    dtype = momentum_dtype = torch.float32
+    dtype = torch.float32
 
     def __init__(self, groups: Iterable[dict[str, Any]], lr: float = 1e-3, weight_decay: float = 0.0) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": MUON_MOMENTUM, "orthogonal": False}
         super().__init__(groups, defaults | {"lead": 0.0})
 
-    def allocate(self) -> None:
-        """Create the state that is missing, which the first step would do otherwise."""
-        for group in self.param_groups:
-            missing = [one for one in group["params"] if not self.state[one]]
-            if not group["orthogonal"]:
-                for one in missing:
-                    _begin_adam(one, self.state[one])
-            elif missing:
-                for one, mean in zip(missing, zeros_in_one_block(missing, self.momentum_dtype), strict=True):
-                    self.state[one]["mean"] = mean
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Torch would bring the momentum to the device in float32, for which there may be no room."""
-        if self.momentum_dtype == torch.float32:
-            return super().load_state_dict(state_dict)
-        rest = dict(state_dict["state"])
-        means = {}
-        for group, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
-            for one, index in zip(group["params"], saved["params"], strict=True):
-                if group["orthogonal"] and index in rest:
-                    means[one] = rest.pop(index)["mean"]
-        super().load_state_dict(state_dict | {"state": rest})
-        self.allocate()
-        for one, mean in means.items():
-            self.state[one]["mean"].copy_(mean)
+    def moments(self, group: dict[str, Any]) -> tuple[str, ...]:
+        return ("mean",) if group["orthogonal"] else ("mean", "square")
 
     @torch.no_grad()
     def step(self) -> None:  # type: ignore[override]  # the trainer passes no closure
+        self.allocate()
         for group in self.param_groups:
             trained = [parameter for parameter in group["params"] if parameter.grad is not None]
             lead = max(group["lead"], QUICK_LEAD * self.is_quick)
@@ -107,30 +83,36 @@ class Muon(optim.Optimizer):
                 continue
             rate = group["lr"] * (QUICK_ADAM_RATE if self.is_quick else 1.0)
             for parameter in trained:
-                _adam(parameter.mul_(1 - rate * group["weight_decay"]), self.state[parameter], rate, lead)
+                self._adam(parameter.mul_(1 - rate * group["weight_decay"]), group, rate, lead)
 
     def _muon(self, trained: list[Any], group: dict[str, Any], lead: float) -> None:
         alike: dict[torch.Size, list[Any]] = {}
         for parameter in trained:
-            state = self.state[parameter]
-            if not state:
-                state["mean"] = torch.zeros_like(parameter.grad, dtype=self.momentum_dtype)
-            state["mean"].lerp_(parameter.grad.to(self.momentum_dtype), 1 - group["momentum"])
             alike.setdefault(parameter.shape, []).append(parameter)
         for shape, parameters in alike.items():
             count = max(1, AT_ONCE[parameters[0].device.type] // shape.numel())
             for at in range(0, len(parameters), count):
-                self._move(parameters[at : at + count], group, lead)
+                some = parameters[at : at + count]
+                self._move(some, self._directions(some, group, lead), group)
 
-    def _move(self, alike: list[Any], group: dict[str, Any], lead: float) -> None:
+    def _directions(self, alike: list[Any], group: dict[str, Any], lead: float) -> Tensor:
+        """Update the momentum of matrices of one shape, and return what is to be orthogonalised.
+
+        Rounding it to the nearest bf16 is enough: a step changes it by a twentieth.
+        """
+        directions: Tensor = alike[0].new_empty(len(alike), *alike[0].shape, dtype=self.state_dtype)
+        for one, direction in zip(alike, directions, strict=True):
+            stored, gradient = self.state[one]["mean"], one.grad.to(self.state_dtype)
+            mean = stored.to(one.device).lerp_(gradient, 1 - group["momentum"])
+            torch.lerp(mean, gradient, (1 + lead) * (1 - MUON_MOMENTUM), out=direction)
+            if self.is_in_ram:
+                stored.copy_(mean)
+        return directions.flatten(2)
+
+    def _move(self, alike: list[Any], directions: Tensor, group: dict[str, Any]) -> None:
         """Update matrices of one shape as a batch, or else one by one if memory is short."""
-        share = (1 + lead) * (1 - MUON_MOMENTUM)
         try:
-            matrices = (
-                self.state[one]["mean"].lerp(one.grad.to(self.momentum_dtype), share).flatten(1)
-                for one in alike
-            )
-            updates = orthogonalised(torch.stack([one.to(self.dtype) for one in matrices]))
+            updates = orthogonalised(directions.to(self.dtype))
         except torch.OutOfMemoryError:
             if len(alike) == 1:
                 raise
@@ -139,29 +121,18 @@ class Muon(optim.Optimizer):
             for one, update in zip(alike, updates, strict=True):
                 one.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update.reshape(one.shape), alpha=rate)
             return
-        for one in alike:
-            self._move([one], group, lead)
+        for one, direction in zip(alike, directions, strict=True):
+            self._move([one], direction[None], group)
 
-
-def _begin_adam(parameter: Tensor, state: dict[str, Any]) -> None:
-    state.update(step=0, mean=torch.zeros_like(parameter), square=torch.zeros_like(parameter))
-
-
-def _adam(parameter: Any, state: dict[str, Any], rate: float, lead: float) -> None:
-    if not state:
-        _begin_adam(parameter, state)
-    state["step"] += 1
-    first, second = ADAMW_BETAS
-    tensors = [
-        one if one.ndim else one[None] for one in (parameter, parameter.grad, state["mean"], state["square"])
-    ]
-    parts = -(-parameter.numel() // AT_ONCE[parameter.device.type]) or 1
-    for weights, gradient, mean, square in zip(*(one.chunk(parts) for one in tensors), strict=True):
-        update = mean.lerp_(gradient, 1 - first) / (1 - first ** state["step"])
-        spread = square.lerp_(gradient.square(), 1 - second) / (1 - second ** state["step"])
-        weights.addcdiv_(
-            update.lerp_(gradient, lead * (1 - first)), spread.sqrt_().add_(EPSILON), value=-rate
-        )
+    def _adam(self, parameter: Any, group: dict[str, Any], rate: float, lead: float) -> None:
+        step = self.state[parameter]["step"] = self.state[parameter].get("step", 0) + 1
+        first, second = ADAMW_BETAS
+        for weights, gradient, mean, square in self.parts(parameter, group, step):
+            update = mean.lerp_(gradient, 1 - first) / (1 - first**step)
+            spread = square.lerp_(gradient.square(), 1 - second) / (1 - second**step)
+            weights.addcdiv_(
+                update.lerp_(gradient, lead * (1 - first)), spread.sqrt_().add_(EPSILON), value=-rate
+            )
 
 
 def orthogonalised(matrices: Tensor) -> Tensor:

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext
 from functools import wraps
-from typing import Any
+from typing import Any, TypeGuard
 from zlib import crc32
 
 import torch
@@ -16,6 +16,7 @@ from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training.muon import Muon, muon_groups
+from p2ptrain.trainer.training.small_state import AdamW, SmallStateOptimizer
 from p2ptrain.trainer.weights.vector import Vector
 
 ADAMW_DECAY = 0.01
@@ -59,15 +60,17 @@ def build(
     vector: Vector,
     borders: Collection[int] = (),
     *,
-    is_fused: bool = False,
+    is_lean: bool = False,
 ) -> optim.Optimizer:
     """Build the task's optimiser, or the one that its settings name.
 
     An elementwise optimiser gets slices of the flat vector, split at `borders`, instead of single tensors.
     The result is the same, but Adam on 20 narrow layers takes 74 us instead of 646 (measured, one thread).
-    With `is_fused`, Adam takes one kernel, and needs no temporary of the model's size.
+    With `is_lean`, Muon and AdamW have a small state, and Adam needs no temporary of the model's size.
     """
     optimizer = per_tensor(task, cfg, net)
+    if type(optimizer) is Muon and is_lean:
+        optimizer.state_dtype = torch.bfloat16
     if type(optimizer) not in _ELEMENTWISE:
         if task.optimizer is not None and isinstance(optimizer, optim.Optimizer):
             _restore_sparse_gradients(optimizer, net)
@@ -75,7 +78,9 @@ def build(
     groups = [
         group | {"params": _flat_slices(group["params"], vector, borders)} for group in optimizer.param_groups
     ]
-    if is_fused and type(optimizer) in _ADAMS:
+    if is_lean and type(optimizer) is optim.AdamW and not any(group["amsgrad"] for group in groups):
+        return AdamW(groups)
+    if is_lean and type(optimizer) in _ADAMS and vector.flat.is_cuda:
         groups = [group | {"fused": True, "foreach": None} for group in groups]
     remade: optim.Optimizer = type(optimizer)(groups)  # type: ignore[call-arg]  # all have defaults
     return remade
@@ -102,9 +107,13 @@ def _restore_sparse_gradients(optimizer: optim.Optimizer, net: nn.Module) -> Non
         optimizer.step = sparse_step  # type: ignore[method-assign]
 
 
+def has_small_state(optimizer: object) -> TypeGuard[SmallStateOptimizer]:
+    return isinstance(optimizer, SmallStateOptimizer) and optimizer.state_dtype != torch.float32
+
+
 def allocate_state(optimizer: optim.Optimizer) -> None:
     """Create a new Muon's or Adam's state ahead of its step, which cannot be retried if memory is full."""
-    if type(optimizer) is Muon:
+    if isinstance(optimizer, SmallStateOptimizer):
         optimizer.allocate()
     elif type(optimizer) in _ADAMS:
         for group in optimizer.param_groups:
@@ -233,7 +242,7 @@ def state(
                     f"{type(optimizer).__name__} keeps a {type(value).__name__}, which cannot be saved",
                     "use an optimiser whose state is tensors and numbers",
                 )
-    if type(optimizer) not in _ELEMENTWISE:  # others may keep state in their groups
+    if type(optimizer) not in (*_ELEMENTWISE, AdamW):  # others may keep state in their groups
         for index, group in enumerate(optimizer.param_groups):
             kept = {name: value for name, value in group.items() if isinstance(value, Number)}
             scalars |= {f"{_GROUP}{index}/{name}": kept[name] for name in kept if name not in _RATES}
@@ -251,6 +260,7 @@ def restore(
     kinds = {name: layout for name, layout in scalars.items() if name.startswith(_KIND)}
     if kinds and kinds.get(_KIND + type(optimizer).__name__) not in (_layout(optimizer), True):
         return
+    copies &= not has_small_state(optimizer)  # which copies by itself
     saved: dict[int, dict[str, Any]] = {}
     groups = optimizer.state_dict()["param_groups"]
     for key, value in [*tensors.items(), *scalars.items()]:

@@ -69,7 +69,7 @@ class StepCheck:
         """Return all that decides which code a step runs."""
         trainer = self._trainer
         compiled_for = (len(parts[0]), len(parts[-1])) if trainer.decoder.is_compiled else None
-        return trainer.compute_mode.dtype, trainer.is_lean, trainer.lean.keeps_copies, compiled_for
+        return trainer.compute_mode.dtype, trainer.is_lean, trainer.lean.halves, compiled_for
 
     def _is_new(self, parts: Sequence[Tensor]) -> bool:
         is_fast = self._trainer.is_lean or self._trainer.decoder.is_compiled
@@ -78,7 +78,13 @@ class StepCheck:
     def _check(self, parts: Sequence[Tensor]) -> None:
         # Two passes show whether gradients add up. The first micro-batch is the largest.
         sampled = partial(self._sampled, self._trainer.coming_batches(len(parts[0]), len(parts[-1])))
-        plain = sampled(is_plain=True)
+        try:
+            plain = sampled(is_plain=True)
+        except RuntimeError as error:  # as when a model multiplies a halved matrix by float32 itself
+            if is_out_of_memory(error) or not self._trainer.is_lean:
+                raise
+            self._drop_lean(first_line(error))
+            plain = sampled(is_plain=True)
         if not torch.cat(plain).isfinite().all():
             return  # the weights have diverged, and a rollback will bring better ones to check with
         while self._is_new(parts):
@@ -102,13 +108,15 @@ class StepCheck:
         return COMPILED if trainer.decoder.is_compiled or trainer.lean.has_biases else LEAN
 
     def _fall_back(self, failure: str) -> None:
-        trainer = self._trainer
-        if trainer.decoder.is_compiled:
-            trainer.stop_compiling(failure)
+        if self._trainer.decoder.is_compiled:
+            self._trainer.stop_compiling(failure)
         else:
-            trainer.lean.is_enabled = False
-            slowed["lean"] = f"this GPU takes the slower plain step, as the lean one failed: {failure}"
-            trainer.notify(slowed["lean"])
+            self._drop_lean(failure)
+
+    def _drop_lean(self, failure: str) -> None:
+        self._trainer.lean.is_enabled = False
+        slowed["lean"] = f"this GPU takes the slower plain step, as the lean one failed: {failure}"
+        self._trainer.notify(slowed["lean"])
 
     def _sampled(self, batches: list[Any], *, is_plain: bool) -> list[Tensor]:
         """Return the loss, and a sample of each trained parameter's gradient."""

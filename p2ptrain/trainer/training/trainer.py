@@ -29,7 +29,7 @@ from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, Patch, ReplicaStep
 from p2ptrain.trainer.training.decoder import Decoder
-from p2ptrain.trainer.training.lean import LeanWeights
+from p2ptrain.trainer.training.lean import HALVES_FROM, LeanWeights
 from p2ptrain.trainer.training.micro_batches import (
     EXAMPLES_MIN,
     MicroBatches,
@@ -84,6 +84,8 @@ class Trainer:
         request: the latest `Train`, which says how to scale the steps.
         signal: the gradients' signal share, measured while a gain is set.
     """
+
+    _optimizer: Any = None
 
     def __init__(
         self,
@@ -149,8 +151,7 @@ class Trainer:
         return net, vector_of(net, self._setup, gradients=True)
 
     def _build_optimizer(self) -> torch.optim.Optimizer:
-        is_fused = self._suits_lean and self.vector.flat.is_cuda
-        return optimizers.build(self._task, self._cfg, self.net, self.vector, is_fused=is_fused)
+        return optimizers.build(self._task, self._cfg, self.net, self.vector, is_lean=self._suits_lean)
 
     def _restore_optimizer(self, tensors: Mapping[str, Tensor], scalars: dict[str, Number]) -> None:
         optimizers.restore(self._optimizer, tensors, scalars)
@@ -267,20 +268,29 @@ class Trainer:
 
     def _economise(self) -> bool:
         """Trade speed for memory in the next way that is left. Return False if there is none."""
-        if self.recompute():
-            return True
-        if not (self.is_lean and self.lean.keeps_copies) or self.compute_mode.dtype == torch.float32:
-            return False
-        self.lean.keeps_copies = False
-        self.notify("weights are cast to 16 bits at each use to save memory, which makes steps slower")
+        can_leave = self.compute_mode.device.type == "cuda" and optimizers.has_small_state(self._optimizer)
+        if self.has_state_in_ram or not can_leave:
+            return self.recompute()
+        self.has_state_in_ram = True
+        self.notify("the optimiser's state is kept in RAM to save the GPU's memory")
         return True
+
+    @property
+    def has_state_in_ram(self) -> bool:
+        """Whether a GPU has left the optimiser's state to the RAM. It stays there if the GPU has no room."""
+        return optimizers.has_small_state(self._optimizer) and self._optimizer.is_in_ram
+
+    @has_state_in_ram.setter
+    def has_state_in_ram(self, is_in_ram: bool) -> None:
+        if optimizers.has_small_state(self._optimizer):
+            self._free_gpu_memory()
+            self._optimizer.move(to_ram=is_in_ram)
 
     def _free_gpu_memory(self) -> None:
         """Give cached GPU memory back.
 
         What is allocated next then gets memory of its own, and pins no large block that torch has kept.
         """
-        self.lean.release()
         if self.compute_mode.device.type == "cuda":
             torch.cuda.empty_cache()
 
@@ -365,7 +375,9 @@ class Trainer:
 
     def restart(self, seed: int) -> None:
         """Reinitialise the model from `seed`. All peers get the same weights, up to rounding."""
-        self.vector.restore(self._drawn(seed).state())
+        if self.has_state_in_ram:  # the new model needs that room
+            self._optimizer.state.clear()
+        self.vector.restore(self._drawn(seed).state(copies=False))
         self.reset_optimizer()
         self.blocks.forget()
 
@@ -382,9 +394,10 @@ class Trainer:
         return self._task.model(self._cfg)
 
     def reset_optimizer(self) -> None:
+        was_in_ram = self.has_state_in_ram
         self._optimizer = self._build_optimizer()
-        if type(self._optimizer) is Muon and self._suits_lean:
-            self._optimizer.momentum_dtype = torch.bfloat16
+        if was_in_ram:
+            self.has_state_in_ram = True
         self._rates = optimizers.rates(self._optimizer)
         self._slow = slow_momentum.SlowMomentum(self.vector.flat[: self.vector.spec.trainable])
         self.blocks.reset_optimizer()
@@ -462,6 +475,7 @@ class Trainer:
             self.drop_graph()
         is_whole_model = self._rule.net is None
         if is_whole_model:
+            self.lean.halves = self.is_lean and len(self.next_micro_batches(count)) >= HALVES_FROM
             self.check(count)
 
         def find() -> Tensor:
@@ -471,11 +485,13 @@ class Trainer:
         return self._scale.unscaled(find, self.vector.gradient)
 
     @contextmanager
-    def _fast(self, *, compiles: bool = True) -> Iterator[None]:
-        lean = self.lean.applied(self.compute_mode.dtype) if self.is_lean else nullcontext()
+    def _fast(self, *, compiles: bool = True, is_plain: bool = False) -> Iterator[None]:
+        lean = (
+            self.lean.applied(self.compute_mode.dtype, is_plain=is_plain) if self.is_lean else nullcontext()
+        )
         # Uncompiled layers keep more activations than compiled ones, for which there may be no room.
-        recomputes = self.decoder.is_compiled and not compiles
-        with lean, self.decoder.applied(compiles=compiles, recomputes=recomputes):
+        recomputes = is_plain or (self.decoder.is_compiled and not compiles)
+        with lean, self.decoder.applied(compiles=compiles and not is_plain, recomputes=recomputes):
             yield
 
     def _sum_gradients(self, count: int) -> Tensor:
@@ -535,7 +551,7 @@ class Trainer:
         def find() -> Tensor:
             self.randomness.reseed(derive_seed("trial", self.step))
             self.vector.gradient.zero_()
-            with self.decoder.applied(compiles=False, recomputes=True) if is_plain else self._fast():
+            with self._fast(is_plain=is_plain):
                 return torch.stack([self.add_gradient(one, 1 / len(batches)) for one in batches]).sum()
 
         self._free_gpu_memory()
@@ -550,6 +566,7 @@ class Trainer:
             with self._fast(compiles=False):
                 return self.add_gradient(self._task.prepared(self._cfg, batch, False))
 
+        self.lean.halves = False
         with evaluating(self.net), torch.enable_grad():
             self._scale.unscaled(find, self.vector.gradient)
         self.vector.settle()

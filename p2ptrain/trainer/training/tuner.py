@@ -20,13 +20,12 @@ from torch import Tensor
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.system import caches, machine
 from p2ptrain.system.allocator import release_freed_memory
-from p2ptrain.system.installation import extra_hint
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.device import describe, synchronise
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training import memory
-from p2ptrain.trainer.training.decoder import has_compiler, keep_compiled_code
+from p2ptrain.trainer.training.decoder import compiling_obstacle
 from p2ptrain.trainer.training.precision import cpu_has_bf16
 from p2ptrain.trainer.training.step_check import StepCheck
 from p2ptrain.trainer.training.trainer import Trainer
@@ -95,7 +94,11 @@ class Tuner:
         trainer = self._trainer
         size, decoder = -(-trainer.batch_size // trainer.accumulation.count), trainer.decoder
         words = [f"micro-batches of {size}{trainer.compute_mode}", "compiled" if decoder.is_compiled else ""]
-        return ", ".join(filter(None, [*words, "activations computed twice" * decoder.recomputes]))
+        savings = (
+            "the optimiser's state in RAM" * trainer.has_state_in_ram,
+            "activations computed twice" * decoder.recomputes,
+        )
+        return ", ".join(filter(None, [*words, *savings]))
 
     def take_step(self) -> Tensor:
         trainer, began = self._trainer, self._now()
@@ -212,13 +215,13 @@ class Tuner:
     def _use_more_memory(self, best_s: Seconds) -> Search:
         """Undo what saves memory, as far as that fits now."""
         trainer = self._trainer
-        best_s = yield from self._try(best_s, trainer.lean, "keeps_copies", True)
         if self._on_cpu:
             best_s = yield from self._try(best_s, trainer.decoder, "recomputes", False)
-        elif trainer.decoder.recomputes and trainer.lean.keeps_copies:
+        elif trainer.decoder.recomputes:
             # Small micro-batches cost far less than recomputing. The step goes back to that if it must.
             trainer.decoder.recomputes = False
             best_s = yield from self._measure()
+        best_s = yield from self._try(best_s, trainer, "has_state_in_ram", False)
         return (yield from self._grow(best_s))
 
     def _grow(self, best_s: Seconds) -> Search:
@@ -261,8 +264,8 @@ class Tuner:
             return "it trains on several devices"
         if self._device.type not in SAVED:
             return "this device has no compiler"
-        if not has_compiler(self._device):
-            return f"Triton is missing; {extra_hint('gpu')}"
+        if obstacle := compiling_obstacle(self._device):
+            return obstacle
         if not self._has_room():
             return "the compiler needs a third of a gigabyte"
         return _NO_GAIN if self._compiles is False else ""
@@ -277,7 +280,6 @@ class Tuner:
 
     def _compile(self, best_s: Seconds) -> Search:
         decoder = self._trainer.decoder
-        keep_compiled_code()
         decoder.is_compiled = self._is_compiling = self._is_timing = True
         yield
         if not decoder.is_compiled:  # there may be a compiler next time

@@ -93,6 +93,11 @@ class BlobKind(NamedTuple):
     base: BlobId | None = None
     ranges: Ranges = ()
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether the blob has the values themselves."""
+        return self.codec == EXACT and self.base is None
+
 
 def header(spec: VectorSpec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> bytes:
     """Return the header that every such blob starts with.
@@ -237,6 +242,24 @@ def decode(
     check_norm(norm(vector[: spec.trainable]), norm_max)
     check_norm(norm(vector[spec.trainable :]), max(norm_max, BUFFER_NORM_MAX))
     return vector
+
+
+def decode_in_chunks(
+    data: Buffer, spec: VectorSpec, vector: Tensor, norm_max: float, *, has_extras: bool = False
+) -> None:
+    """Like `decode` for an exact blob, into a vector that may be on disk, or on `meta` for a mere check."""
+    kind = kind_of(data)
+    if kind is None or not kind.is_exact:
+        raise WeightsError("weights in another format")
+    at = check_header(data, spec, kind, has_extras=has_extras)
+    trained, fixed = _split(spec, kind.ranges)
+    for ranges, limit in ((fixed, max(norm_max, BUFFER_NORM_MAX)), (trained, norm_max)):
+        length = 0.0
+        for (target,) in (part for begin, end in ranges for part in disk.chunks(vector[begin:end])):
+            values = _tensor(data[at : (at := at + target.nbytes)]).view(torch.float32)
+            length = math.hypot(length, norm(values))
+            target.copy_(values)
+        check_norm(length, limit)
 
 
 def extras_of(data: Buffer, spec: VectorSpec) -> bytes:

@@ -4,6 +4,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -14,7 +15,6 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Combine, Publish
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import ANCHOR, OWN, SNAPSHOT, BlobId, Ranges, Ref, Slot, is_blob
-from p2ptrain.system import machine
 from p2ptrain.trainer.data.row_names import pack
 from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.process import messages
@@ -100,7 +100,7 @@ class WeightCache:
 class WeightStore:
     """Resolves references to vectors, which are kept on the device `home`.
 
-    A large snapshot is read only to be evaluated and published, so it waits in `folder` if memory is scarce.
+    A large model's snapshot, anchor and whole blobs are only ever read in chunks, so they wait in `folder`.
 
     Attributes:
         extras: those that go with each of the vectors.
@@ -129,6 +129,20 @@ class WeightStore:
     def own(self) -> Tensor:
         """Return a copy of the local weights."""
         return self._vector.flat.to(self.home, copy=True)
+
+    def stored(self, values: Tensor, home: torch.device | str) -> Tensor:
+        """Return a copy for use in chunks: a large model's on disk, unless that is full; else at `home`."""
+        with suppress(WeightsError):
+            if self._is_large:
+                return disk.clone(self._folder, values)
+        return values.to(home, copy=True)
+
+    def zeros(self) -> Tensor:
+        """Like `stored`, for a new vector."""
+        with suppress(WeightsError):
+            if self._is_large:
+                return disk.zeros(self._folder, self._vector.spec.count)
+        return torch.zeros(self._vector.spec.count, device=self.home)
 
     def kept(self, ref: Ref) -> Tensor:
         """Return a stable snapshot of the weights on the training device."""
@@ -181,11 +195,7 @@ class WeightStore:
         is_copy = (effect.terms, effect.ranges) == (((1.0, OWN),), ())
         if self._is_large and is_copy and effect.out in (SNAPSHOT, ANCHOR):
             self.refs.slots.pop(effect.out, None)
-            flat = self._vector.flat
-            if flat.device.type == "cuda" and machine.memory().available > 4 * flat.nbytes:
-                return self.refs.put(effect.out, self.own())  # which spares the disk
-            with suppress(WeightsError):  # with a full disk, it stays in memory
-                return self.refs.put(effect.out, disk.clone(self._folder, self._vector.flat))
+            return self.refs.put(effect.out, self.stored(self._vector.flat, self.home))
         if effect.out == OWN and [ref for _, ref in effect.terms] == [OWN, ANCHOR] and not effect.ranges:
             return self._pull(*(coefficient for coefficient, _ in effect.terms))
         vector_ops.check_ranges(effect.ranges, spec.count)
@@ -219,9 +229,11 @@ class WeightStore:
 
     def begin_accept(self, blob: BlobId) -> Callable[[], None]:
         """Return the slow part of `accept`, for any thread to run. See `Engine.begin_accept`."""
-        with self._blobs.open(blob) as content:
-            is_delta = packing.base_of(content) is not None
-        if is_delta:  # only this thread may look up its base
+        kind = self._kind(blob)
+        if self._is_in_chunks(kind):  # without a copy, so that a full disk is not blamed on its author
+            nowhere = torch.empty(self._vector.spec.count, device="meta")
+            return partial(self._read_in_chunks, blob, nowhere, self._norm_limit())
+        if kind is not None and kind.base is not None:  # only this thread may look up its base
             self.accept(blob)
             return lambda: None
         limit, event = self._norm_limit(), self._side_stream.now()
@@ -240,7 +252,24 @@ class WeightStore:
                 raise WeightsError("a delta cannot build on another delta", "use full weights as its base")
         return self.refs.get(blob)
 
+    def _kind(self, blob: BlobId) -> packing.BlobKind | None:
+        with self._blobs.open(blob) as content:
+            return packing.kind_of(content)
+
+    def _is_in_chunks(self, kind: packing.BlobKind | None) -> bool:
+        return self._is_large and kind is not None and kind.is_exact
+
+    def _read_in_chunks(self, blob: BlobId, vector: Tensor, limit: float) -> None:
+        has_extras = bool(self._vector.extras.bytes_max)
+        with self._blobs.open(blob) as content:
+            disk.track(content.obj)
+            packing.decode_in_chunks(content, self._vector.spec, vector, limit, has_extras=has_extras)
+        self.extras.accept(blob)
+
     def _decode(self, blob: BlobId) -> Tensor:
+        if self._is_in_chunks(self._kind(blob)):
+            self._read_in_chunks(blob, vector := self.zeros(), self._norm_limit())
+            return vector
         return self._checked(blob, self._norm_limit(), self.base)
 
     def _checked(self, blob: BlobId, limit: float, find: Callable[[BlobId], Tensor] | None = None) -> Tensor:

@@ -123,10 +123,12 @@ class Vector:
         self.flat = allocate(self.spec.count) if allocate else torch.empty(self.spec.count, device=device)
         # The fragments written since the last step, as (count, number), and what they added to `_version`.
         self.patched: dict[tuple[int, int], int] = {}
+        self._parameters: list[tuple[nn.Parameter, Tensor, int]] = []
         for entry, view in self.views(self.flat):
             view.zero_() if entry.name in self.wild else view.copy_(floats[entry.name].detach())
+            if isinstance(tensor := floats[entry.name], nn.Parameter):  # at once, which frees its own memory
+                self._bind_parameter(tensor, view)
         self._bind_buffers(net, floats)
-        self._bind_parameters(net, floats)
         self.begin()
         # Only now that the model has let go of its own tensors, or a GPU would hold three copies.
         self.gradient = torch.zeros(self.spec.trainable if gradients else 0, device=device)
@@ -168,12 +170,9 @@ class Vector:
         watched = {name for name, one in self.frozen.items() if self.is_foreign and type(one) is nn.Parameter}
         self.extras = Extras(net, watched, fixed, usual)
 
-    def _bind_parameters(self, net: nn.Module, floats: dict[str, Tensor]) -> None:
-        self._parameters: list[tuple[nn.Parameter, Tensor, int]] = []
-        for entry, view in self.views(self.flat):
-            if isinstance(tensor := floats[entry.name], nn.Parameter):
-                tensor.data = view
-                self._parameters.append((tensor, view, view.data_ptr()))
+    def _bind_parameter(self, parameter: nn.Parameter, view: Tensor) -> None:
+        parameter.data = view
+        self._parameters.append((parameter, view, view.data_ptr()))
 
     @cached_property
     def is_mostly_frozen(self) -> bool:

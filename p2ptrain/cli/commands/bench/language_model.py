@@ -1,4 +1,4 @@
-"""Runs the benchmark of a language model, for `bench train --task text` and `bench gpu`."""
+"""Runs the benchmark of a language model for `bench train --task text`."""
 
 import tempfile
 from pathlib import Path
