@@ -47,7 +47,9 @@ def exported(member: LocalDaemon) -> str:
 
 
 def figures_of(member: LocalDaemon) -> dict[str, object]:
-    (began, _), *later = steps_of(member)
+    if len(steps := steps_of(member)) < 2:
+        raise click.ClickException("a member came too late to train; give more --tokens")
+    (began, _), *later = steps
     return {
         "steps": member.step,
         "test_loss": round(member.status.node.test_loss, 4),

@@ -56,10 +56,10 @@ class Way(NamedTuple):
 WAYS = {
     "small": (
         Way("all weights", "adamw", 0, 1.0, 2e-3),
-        Way("adapters", "adamw", SIZES["small"][0] * 256 // 1024, 0.95, 4e-3),
+        Way("adapters", "adamw", SIZES["small"][0] * 256 // 1024, 1.3, 4e-3),
     ),
-    "large": (Way("adapters of a larger base", "adamw", SIZES["large"][0] * 96 // 2048, 0.53, 4e-3),),
-    "scratch": (Way("from scratch", "muon", 0, 3.3, 8e-3),),
+    "large": (Way("adapters of a larger base", "adamw", SIZES["large"][0] * 256 // 2048, 0.48, 4e-3),),
+    "scratch": (Way("from scratch", "muon", 0, 3.4, 8e-3),),
 }
 """The ranks are the largest that fit 8 GB, in proportion to the width."""
 

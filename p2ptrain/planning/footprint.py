@@ -17,6 +17,7 @@ from p2ptrain.models.gpt import LlamaSize
 from p2ptrain.tasks.text import Config
 from p2ptrain.trainer.losses import LOGITS_AT_ONCE
 from p2ptrain.trainer.training.decoder import decoder_layers
+from p2ptrain.trainer.training.lean import HALVES_FROM
 
 WORKSPACE_BYTES = 50 * 10**6
 """cuBLAS's workspaces, and what the allocator rounds up (measured)."""
@@ -35,11 +36,15 @@ SMALL_STATE_BYTES = {"adamw": (4, 4), "muon": (2, 4)}
 
 
 class Layout(Struct, frozen=True):
-    """How a step is taken: the examples in a micro-batch, and the two ways to trade speed for memory."""
+    """How a step is taken: the examples in a micro-batch, and the two ways to trade speed for memory.
+
+    halves: whether it has enough micro-batches to halve its matrices. It is moot for single examples.
+    """
 
     micro_batch: int = 1
     has_state_in_ram: bool = False
     recomputes: bool = False
+    halves: bool = True
 
 
 SMALLEST = Layout(has_state_in_ram=True, recomputes=True)
@@ -97,19 +102,24 @@ class Footprint(Struct, frozen=True, kw_only=True):
         sizes = [-(-examples // 2**power) for power in range(examples.bit_length() + 1)]
         for way in (Layout(), Layout(has_state_in_ram=True), Layout(recomputes=True), SMALLEST):
             for size in sizes:
-                layout = replace(way, micro_batch=size)
+                layout = replace(
+                    way, micro_batch=size, halves=size == 1 or examples > (HALVES_FROM - 1) * size
+                )
                 if self.gpu_bytes(layout) <= room_bytes * (FILLED_MAX if size > 1 else 1):
                     return layout
         return None
 
     def gpu_bytes(self, layout: Layout) -> int:
-        """Return the most that torch holds at once, in a step or while that is checked."""
-        tokens = layout.micro_batch * self.context
-        head = self.vocabulary * self.width
-        # A single example, as in a check or an evaluation, casts the output layer.
-        cast = 2 * head * (self.value_bytes == 2 and not self.is_large_base)
-        logits = 2 * self.value_bytes * min(tokens * self.vocabulary, LOGITS_AT_ONCE)
-        in_step = cast + logits + tokens * self._token_bytes(layout.recomputes)
+        """Return the most that torch holds at once, in a step or a check."""
+        # Without halves, as for a stranger's single example, the output layer is cast.
+        cast = 2 * self.vocabulary * self.width * (self.value_bytes == 2 and not self.is_large_base)
+        passes = (layout.micro_batch * self.context, cast * (not layout.halves)), (self.context, cast)
+        in_step = max(
+            more
+            + 2 * self.value_bytes * min(tokens * self.vocabulary, LOGITS_AT_ONCE)
+            + tokens * self._token_bytes(layout.recomputes)
+            for tokens, more in passes
+        )
         state = self.state_bytes - self.movable_bytes * layout.has_state_in_ram
         return round(self._resident_bytes + state + in_step + WORKSPACE_BYTES)
 

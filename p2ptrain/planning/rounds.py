@@ -25,8 +25,8 @@ LINE_USE = 0.84
 CATCH_UP_BYTES = 6
 """Per parameter: a snapshot of the shared weights."""
 
-MEMORY_BYTES = 10
-"""Per parameter: the shared weights, their momentum and their recent past."""
+MEMORY_BYTES = 8
+"""Per parameter: the shared weights, their momentum, their recent past and a round's updates."""
 
 
 TEST_BYTES = 1.4e6

@@ -26,7 +26,7 @@ from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.hollow import models
 
-EXAMPLES = 4
+EXAMPLES = 6
 FRAGMENTS = rounds.FRAGMENTS
 SPANS = (0, shared.WHOLE // 2), (shared.WHOLE // 2, shared.WHOLE)
 

@@ -20,10 +20,10 @@ RELEASED_KERNELS = 386_000
 
 
 def whole_step(engine, count):
-    """Return what `count` gives for 64 examples, from steps of 2 and 4. Each example costs the same."""
+    """Return what `count` gives for 64 examples, from steps of 6 and 8. Each example costs the same."""
     engine.tuner = None  # or a trial might be counted
-    two, four = (count(partial(models.step, engine, examples)) for examples in (2, 4))
-    return two + 31 * (four - two)
+    six, eight = (count(partial(models.step, engine, examples)) for examples in (6, 8))
+    return six + 29 * (eight - six)
 
 
 def counted_s(step):
@@ -33,11 +33,10 @@ def counted_s(step):
     return costs.seconds(named_card("RTX 4060"))
 
 
-def test_a_context_of_1024_needs_no_recomputing_and_takes_the_planned_time():
-    engine = models.settled(models.engine(batch_size=2))
-    assert str(engine.tuner) == "micro-batches of 1, in bf16"
+def test_a_context_of_1024_fits_twice_and_takes_the_planned_time():
+    engine = models.settled(models.engine(batch_size=6))
+    assert str(engine.tuner) == "micro-batches of 2, in bf16"
     assert engine.trainer.is_lean
-    assert engine.trainer.lean.keeps_copies
     planned_s = named_card("RTX 4060").step_s(SIZES["350m"]._replace(context=1024, qk_norm=True), 64)
     assert whole_step(engine, counted_s) == pytest.approx(planned_s, rel=0.15)
 
@@ -50,15 +49,15 @@ def test_a_step_never_waits_for_the_card():
 
 
 @pytest.mark.thorough
-def test_a_context_of_2048_trains():
+def test_a_context_of_2048_needs_no_recomputing():
     engine = models.settled(models.engine(context=2048, batch_size=2))
-    assert "computed twice" in str(engine.tuner)
+    assert str(engine.tuner) == "micro-batches of 1, in bf16"
 
 
 @pytest.mark.thorough
 def test_compiled_it_launches_a_third_of_the_released_kernels():
-    engine = models.settled(models.engine(compiles=True, batch_size=2))
-    assert str(engine.tuner) == "micro-batches of 1, in bf16, compiled"
+    engine = models.settled(models.engine(compiles=True, batch_size=6))
+    assert str(engine.tuner) == "micro-batches of 2, in bf16, compiled"
     assert activity.slowed == {}
     assert whole_step(engine, card.kernels_of) <= RELEASED_KERNELS / 3
 

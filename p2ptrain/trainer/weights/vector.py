@@ -15,6 +15,7 @@ from torch.nn.parameter import is_lazy
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.types import Ranges
+from p2ptrain.system.allocator import release_freed_memory
 from p2ptrain.trainer.weights import disk, plain
 from p2ptrain.trainer.weights.extras import Extras
 from p2ptrain.trainer.weights.plain import Plain
@@ -126,8 +127,10 @@ class Vector:
         self._parameters: list[tuple[nn.Parameter, Tensor, int]] = []
         for entry, view in self.views(self.flat):
             view.zero_() if entry.name in self.wild else view.copy_(floats[entry.name].detach())
-            if isinstance(tensor := floats[entry.name], nn.Parameter):  # at once, which frees its own memory
+            if isinstance(tensor := floats[entry.name], nn.Parameter):
                 self._bind_parameter(tensor, view)
+            if view.nbytes > limits.MIB:  # or RAM would hold a large model twice
+                release_freed_memory()
         self._bind_buffers(net, floats)
         self.begin()
         # Only now that the model has let go of its own tensors, or a GPU would hold three copies.
