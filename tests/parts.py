@@ -9,8 +9,8 @@ from pathlib import Path
 HERE = Path(__file__).parent
 
 QUICK_ONLY = {
-    "cli": "about bench commands damaged_files errors imports invite join naming plan power_cuts readme "
-    "report results status",
+    "cli": "about bench commands damaged_files errors imports invite join naming outputs plan power_cuts "
+    "readme report results status",
     "daemon": "config control_server doctor history lan lifecycle own_loop platforms service settings",
     "installs": "",
     "sim": "allreduce determinism federated gossip layerwise pipeline restart target",

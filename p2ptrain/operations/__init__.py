@@ -10,5 +10,6 @@ to the user through `frontend.py`.
     data/         the user's files
     plans/        planning a run, and whether this computer can and may take part
     swarms/       creating, joining, publishing and changing a swarm
+    outputs/      which of the user's files a command may replace
     results/      loading, measuring and exporting its model
 """

@@ -17,7 +17,7 @@ from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.public.servers import ServerList
 from p2ptrain.daemon.public.unpaired import paired_options
 from p2ptrain.data.personal import rules
-from p2ptrain.home import settings
+from p2ptrain.home import damage, settings
 from p2ptrain.home.config import load_config
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder, Swarms
@@ -25,6 +25,7 @@ from p2ptrain.migrations.folder import refuse_later
 from p2ptrain.net.admission.swarm_state import is_newer
 from p2ptrain.net.trust.certificates import decode_membership, wall_clock
 from p2ptrain.net.trust.identity import PRIVATE_BYTES_MAX, Identity, read_private
+from p2ptrain.operations.outputs.origin import Origin
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.system import durable, portable
@@ -93,6 +94,20 @@ def back_up(home: Home, file: Path) -> int:
         for one in _shared_files(swarms, b"".join(map(archive.read, names))):
             archive.writestr(one.relative_to(home.path).as_posix(), one.read_bytes())
     return len(swarms)
+
+
+def origin_of(home: Home) -> Origin:
+    """Name the identity and the whole swarms, since an earlier backup may hold the only keys of any other."""
+    whole = [one.path.name for one in Swarms(home.swarms).all() if _is_whole(one)]
+    return Origin.of_keys([Identity.load(home.identity).peer.hex(), *whole])
+
+
+def _is_whole(folder: SwarmFolder) -> bool:
+    with suppress(P2PTrainError):
+        for read in (folder.root, folder.issuer, folder.state):
+            read()
+        return not damage.find(folder)
+    return False
 
 
 def _own_files(folder: SwarmFolder) -> Iterator[tuple[str, bytes]]:

@@ -49,11 +49,7 @@ def new_version(path: Path, mode: int = PRIVATE) -> Iterator[Path]:
     new = path.with_name(f".{path.name}.{_own_suffix()}")
     try:
         new.touch(mode, exist_ok=False)
-        wanted = new.stat().st_mode
         yield new
-        if new.stat().st_mode != wanted:  # safetensors puts a private file in its place
-            with suppress(OSError):  # the file system may not support permissions
-                new.chmod(wanted)
         sync(new)
         move(new, path)
     except BaseException:

@@ -1,7 +1,6 @@
 """A trained model, its evaluation and its card."""
 
 import dataclasses
-import hashlib
 import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,16 +9,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-import safetensors
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
 from safetensors.torch import save_file
 from torch import nn
 
-from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError, WeightsError
+from p2ptrain.protocol.errors import ManifestError, P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.system import durable
 from p2ptrain.trainer import last_test, outline, scorecard_file, scoring, source_files
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
@@ -35,7 +32,6 @@ from p2ptrain.trainer.export_files import (
     metadata_of,
     note_on,
     storable,
-    write_json,
     write_weights,
 )
 from p2ptrain.trainer.head import StoredSummaries
@@ -70,6 +66,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     is_personal, caveats, answers, metrics: see `Evaluation`.
     data_licence: the data's terms, which matter when sharing the weights.
     weights: whether they are a swarm's last or its best, in words.
+    origin: tells this swarm's exports from those of another with the same name.
     """
 
     card: int = CARD_VERSION
@@ -98,6 +95,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     caveats: tuple[str, ...] = ()
     answers: float | None = None
     metrics: dict[str, float] = {}
+    origin: str = ""
 
 
 @dataclass
@@ -246,30 +244,11 @@ class TrainedModel:
         write_weights(self.net.state_dict(), folder)
         return self.note
 
-    def save(self, path: Path) -> str:
-        """Write the state dict and return the file's SHA-256. Raises ConfigError on failure."""
-        tensors = storable(self.net.state_dict())
+    def save(self, path: Path) -> None:
+        """Write the state dict to a new file. Raises OSError or SafetensorError."""
         facts = metadata_of(self.cfg.edition if self.setup.task == "pictures" and self.task.head else 0)
-        try:
-            durable.make_folder(path.parent, durable.USUAL_FOLDER)
-            with durable.new_version(path, durable.USUAL) as new:
-                save_file(tensors, new, facts | {"task": self.task.name, "version": self.task.version})
-                with new.open("rb") as file:
-                    digest = hashlib.file_digest(file, "sha256").hexdigest()
-        except (OSError, safetensors.SafetensorError) as error:
-            raise ConfigError(f"{path} cannot be written: {error}", "choose another path with -o") from None
-        return digest
-
-
-def write_card(card: ModelCard, path: Path) -> None:
-    """Write a model card as JSON. Raises ConfigError on failure."""
-    try:
-        with durable.new_version(path, durable.USUAL) as new:
-            write_json(card, new)
-    except OSError as error:
-        raise ConfigError(
-            f"{path} cannot be written: {error.strerror}", "choose another path with -o"
-        ) from None
+        facts |= {"task": self.task.name, "version": self.task.version}
+        save_file(storable(self.net.state_dict()), path, facts)
 
 
 def build(setup: Setup) -> TrainedModel:

@@ -5,6 +5,8 @@ import torch
 from safetensors.torch import save_file
 
 from p2ptrain.cli.commands import start
+from p2ptrain.operations.outputs.guard import Outputs
+from p2ptrain.operations.outputs.origin import Origin
 from tests.cli.computers import (
     EXTENTS,
     SEED,
@@ -97,6 +99,7 @@ def test_export(pc, tmp_path, extent, form, is_first):
     if not is_first:
         succeeds(pc, *command)
         save_file({"earlier": torch.ones(3)}, out / "model.safetensors")
+        Outputs("export", Origin.of_swarm(pc.folder)).note(out / "model.safetensors")
 
     def has_weights():
         assert is_first or state_of(pc)["exports"]["model.safetensors"]

@@ -23,6 +23,7 @@ OTHER_WAYS = {
         data/storage/cache.py trainer/diloco/pieces.py trainer/swarm_files.py trainer/weights/blobs.py
         trainer/weights/checkpoint.py""",
     "in a staging folder, which is synced as a whole": """operations/results/exporting.py tasks/text.py
+        trainer/result.py
         operations/swarms/stages.py tasks/table/export.py models/gguf/conversion.py
         trainer/older_libraries.py trainer/export_files.py trainer/loop/result.py""",
     "it is of no use once the process has ended": """bench/local_swarm.py bench/text.py

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import confirm, json_option, say, warn, write_json
+from p2ptrain.cli.common.output import confirm, json_option, outputs, say, warn, write_json
 from p2ptrain.display import overview, roster
 from p2ptrain.display.formatting import (
     UNCONFIRMED,
@@ -26,6 +26,7 @@ from p2ptrain.membership.credit.records import TRANSFERS_MAX, row_of
 from p2ptrain.membership.credit.table import CARDS, CreditRow, Figures, OwnCredit
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.operations.home import daemon_status, find_swarm
+from p2ptrain.operations.outputs import likeness
 from p2ptrain.operations.results.credit import credit_files, read_credit
 from p2ptrain.operations.results.overview import read_overview
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError, writing
@@ -132,7 +133,8 @@ def draw_badge(home: Home, file: Path | None, swarm: str | None) -> None:
     if file is None:
         click.echo(image.decode(), nl=False)
         return
-    with writing(file):
+    outputs().check(file, likeness.badge)
+    with outputs().writing(file):
         file.write_bytes(image)
     say(f"wrote {file}; the swarm's page, if it has one, keeps it current at /badge/{row.id}.svg")
 
@@ -160,9 +162,8 @@ def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
         raise ConfigError("that is this computer's own id", hint)
     if len(book.saved.transfers) == TRANSFERS_MAX:
         raise ConfigError(f"credit can move only {TRANSFERS_MAX} times", "use `p2ptrain identity backup`")
-    with writing(file):
-        if file.exists():
-            raise ConfigError(f"{file} already exists", "choose another file")
+    outputs().check_all([file])
+    with outputs().writing(file):
         write_checked(file, book.transfer(peer, membership.chain, valid_at))
     say(f"wrote {file}; next, on the new computer: `p2ptrain credit accept {file.name}`")
 

@@ -27,7 +27,7 @@ from p2ptrain.cli.common.options import (
     parse_settings,
     strategy_option,
 )
-from p2ptrain.cli.common.output import check_writable, json_option, print_result, say
+from p2ptrain.cli.common.output import json_option, outputs, print_result, say
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.control.api import Status
 from p2ptrain.display import roster, run_summary
@@ -37,6 +37,7 @@ from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.node.strategies import check_known
+from p2ptrain.operations.outputs import likeness
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, peer_from_text
@@ -133,7 +134,7 @@ def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> Non
     started = time.monotonic()
     parse_settings(options["task_set"])
     check_known(options["strategy"])
-    check_writable(Path(picture))
+    outputs().check(Path(picture), likeness.demo_chart)
     with sigterm_as_interrupt(), _homes(keep) as folder, contextlib.ExitStack() as stack:
         members = _start_swarm(folder, stack, options)
         killed = members[-1]
@@ -156,7 +157,8 @@ def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> Non
         moves=tuple(moves.told),
         outcome=members[0].status.node.reason.removeprefix("all steps done; ") if members[0].status else "",
     )
-    Path(picture).write_text(comparison_chart(result, standalone=True)[0], encoding="utf-8")
+    with outputs().writing(Path(picture)):
+        Path(picture).write_text(comparison_chart(result, standalone=True)[0], encoding="utf-8")
     print_result(result, format_result(result), json_file, is_costly=True)
 
 

@@ -9,7 +9,7 @@ import click
 from p2ptrain.cli.commands.evaluate import personal_suffix
 from p2ptrain.cli.common.context import pass_home, use_data
 from p2ptrain.cli.common.options import data_option, device_option, personal_option, trust_option, yes_option
-from p2ptrain.cli.common.output import confirm, say, warn
+from p2ptrain.cli.common.output import confirm, outputs, say, warn
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.display import scores
 from p2ptrain.display.formatting import number, percent
@@ -20,9 +20,11 @@ from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.results.exporting import (
     at_stage,
     check_folder,
+    check_weights,
     outdated_files,
     recorded_test,
     samples_at,
+    save_alone,
     save_with_card,
     swarms_test,
     weights_to_export,
@@ -117,12 +119,14 @@ def export(
         form = form or ("transformers" if manifest.task == "text" else "timm" if is_timm else "state_dict")
     path = parse_path("model" if form and out == DEFAULT_OUTPUT else out)
     if form:
-        check_folder(path)
+        check_folder(outputs(), path, form)
+    else:
+        check_weights(outputs(), path, has_card=not manifest.is_attached)
 
     def write(form: str, result: TrainedModel | LoopResult, measured: Evaluation | None) -> str:
         with waiting("writing the model"):
             card = replace(Card.of(home, folder, measured, licence, about), history=history)
-            note, files = write_folder(result, card, form, path)
+            note, files = write_folder(outputs(), result, card, form, path)
         if form.startswith("gguf"):
             say(f"to run it, in {path}: {LOADING[form]}")
         if repository:
@@ -141,7 +145,7 @@ def export(
         )
     if manifest.is_attached:
         attached = attached_result(home, folder)
-        note = write(form, attached, None) if form else attached.save(path)
+        note = write(form, attached, None) if form else save_alone(outputs(), attached, path)
         return click.echo(f"{path}: step {attached.step:,}. {note}".strip())
     result, history["weights"] = weights_to_export(
         home, folder, spare_device(home, device), snapshot, last=last
@@ -175,6 +179,7 @@ def export(
     else:
         say(
             save_with_card(
+                outputs(),
                 result,
                 path,
                 measured,

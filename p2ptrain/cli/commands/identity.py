@@ -12,6 +12,7 @@ from p2ptrain.home.home import Home, lock_home
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.operations import backup as backups
 from p2ptrain.operations.home import node_identity
+from p2ptrain.operations.outputs.guard import Outputs
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import plural
 
@@ -37,7 +38,7 @@ def show(home: Home, json_file: str | None) -> None:
 
 @identity.command("backup", epilog="\b\nExample:\n  p2ptrain identity backup p2ptrain.backup")
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--yes", is_flag=True, help="Overwrite an existing file.")
+@click.option("--yes", is_flag=True, help="Overwrite any file, not only this backup's last version.")
 @pass_home
 def backup(home: Home, file: Path, yes: bool) -> None:
     """Back up the identity, memberships and swarm keys to FILE.
@@ -45,11 +46,12 @@ def backup(home: Home, file: Path, yes: bool) -> None:
     Anyone with this file can impersonate this computer, so treat it like a password. It contains no weights,
     but can hold parts of your files, and says so.
     """
-    if file.exists() and not yes:
-        raise ConfigError(f"{file} already exists", "choose another file, or add --yes to overwrite it")
     for folder in Swarms(home.swarms).all():
         subject.tell_damage(folder)  # a damaged file is damaged in the backup too
-    swarms = backups.back_up(home, file)
+    outputs = Outputs("identity backup", backups.origin_of(home), yes)
+    outputs.check_all([file])
+    with outputs.writing(file):
+        swarms = backups.back_up(home, file)
     say(f"wrote {file}: this identity and {plural(swarms, 'swarm')}, without weights or other settings")
     if private := backups.private_contents(file):
         warn("\n  ".join(["of your own files, it holds:", *private]))

@@ -11,7 +11,7 @@ import click
 
 from p2ptrain.cli.common import status_in_brief, streams
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import Exit, json_option, verbose_option, write_json
+from p2ptrain.cli.common.output import Exit, json_option, outputs, verbose_option, write_json
 from p2ptrain.cli.common.progress import status_line_hidden, waiting
 from p2ptrain.cli.common.status_in_brief import state_of, until
 from p2ptrain.control import build
@@ -81,8 +81,12 @@ def status(home: Home, watch: bool, json_file: str | None) -> None:
 
 def _record(client: Client, json_file: str) -> None:
     """Record until the daemon stops or Ctrl+C, in the format of `read_recording` and `top --recorded`."""
+    from p2ptrain.operations.outputs import likeness
+
+    if json_file != "-":
+        outputs().check(Path(json_file), likeness.recording)
     with (
-        writing(json_file),
+        writing(json_file) if json_file == "-" else outputs().writing(Path(json_file)),
         streams.closed_pipes(),
         waiting("recording; press Ctrl+C to stop") if json_file != "-" else status_line_hidden(),
         contextlib.suppress(KeyboardInterrupt),

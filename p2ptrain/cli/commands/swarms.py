@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import check_writable, json_option, say, warn, wrap, write_json
+from p2ptrain.cli.common.output import json_option, outputs, say, warn, wrap, write_json
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.daemon.peers.invites import entry_points
 from p2ptrain.display.formatting import table
@@ -28,10 +28,12 @@ from p2ptrain.net.admission.swarm_list import (
 from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.operations.home import daemon_status
+from p2ptrain.operations.outputs import likeness
+from p2ptrain.operations.outputs.guard import check_writable
 from p2ptrain.operations.swarms.invites import reachability
 from p2ptrain.operations.swarms.list_sources import ListSources, locate
-from p2ptrain.protocol.errors import ConfigError, writing
-from p2ptrain.protocol.types import plural
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import peer_text, plural
 from p2ptrain.system import durable
 
 NEVER = datetime.fromtimestamp(0, UTC)
@@ -66,8 +68,7 @@ def swarms(
     """Find public swarms in the lists that you follow. There is no central list."""
     if write is not None:
         check_writable(write)
-        if write.exists() and not write.is_file():
-            raise ConfigError(f"{write} is not a regular file", "give --write a name such as swarms.json")
+        outputs().check_all([write], likeness.list_signed_by(peer_text(own_identity(home).peer)))
     sources, now, locations = ListSources(home), wall_clock(), [locate(text) for text in added]
     for text in forget:
         sources.forget(locate(text))
@@ -92,7 +93,7 @@ def swarms(
     if len(kept) < len(merged):
         say(f"{plural(len(merged) - len(kept), 'swarm')} not seen lately; --all includes those")
     if write is not None:
-        with writing(write):
+        with outputs().writing(write):
             durable.write(write.resolve(), write_list(own_identity(home), kept, now))
             write.chmod(0o644)  # for the web server
         say(f"wrote {write}; host it anywhere, and others run: p2ptrain swarms --from URL")

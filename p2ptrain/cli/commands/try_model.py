@@ -14,11 +14,12 @@ from p2ptrain.cli.common.options import (
     device_option,
 )
 from p2ptrain.cli.common.output import say
-from p2ptrain.cli.common.predictions import write_predictions
+from p2ptrain.cli.common.predictions import check_predictions, write_predictions
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import find_swarm
+from p2ptrain.operations.outputs.origin import Origin
 from p2ptrain.operations.results.models import (
     setup_of,
     spare_device,
@@ -79,6 +80,9 @@ def try_(
         _check_personal(home, swarm, task or weights)
     if sort and (task or find_swarm(home, swarm).manifest().task) != "pictures":
         raise ConfigError("--sort needs the task `pictures`", "leave it out")
+    if out:
+        origin = Origin.of_task(task) if task else Origin.of_swarm(find_swarm(home, swarm))
+        check_predictions(parse_path(out), parse_path(prompt), origin)
     if (attached := attached_swarm(home, swarm, task or task_set or weights)) is not None:
         load_torch()
         sample, is_language_model = loop_sampler(home, attached, setup_of(home, attached, device))
@@ -102,7 +106,7 @@ def try_(
         source = parse_path(prompt)
         is_many = out or os.path.isdir(source) or result.task.name != "pictures"
         if result.task.predict and prompt and os.path.exists(source) and is_many:
-            return write_predictions(result.predict(source), source, parse_path(out) if out else None)
+            return write_predictions(result.predict(source), parse_path(out) if out else None)
         is_language_model = result.task.name == "text" and result.task.inspect is not None
         sample = result.sample
     if out:

@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable
 from enum import IntEnum
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -31,9 +31,12 @@ from p2ptrain.protocol.errors import (
     P2PTrainError,
     RefusedError,
     UnreachableError,
-    writing,
 )
 from p2ptrain.protocol.types import clean
+
+if TYPE_CHECKING:
+    from p2ptrain.operations.outputs.guard import Outputs
+    from p2ptrain.operations.outputs.origin import Origin
 
 COLOURS = {"ok": 74, "warning": 227, "failure": 166}
 """ANSI 256-colour codes that stay distinct with red-green colour blindness (Machado's model)."""
@@ -71,8 +74,8 @@ EXIT_CODES = {
 }
 """Shown by `p2ptrain help exit-codes`."""
 
-QUIET = "p2ptrain.quiet"
-"""The key of `--quiet` in click's `Context.meta`."""
+QUIET, OUTPUTS, JSON_FILE = "p2ptrain.quiet", "p2ptrain.outputs", "p2ptrain.json_file"
+"""Keys in click's `Context.meta`."""
 
 
 def exit_code(error: P2PTrainError) -> Exit:
@@ -91,17 +94,33 @@ def exit_code(error: P2PTrainError) -> Exit:
             return Exit.FAILED
 
 
-def check_writable(file: Path) -> None:
-    """Raise ConfigError if the file cannot be written, before time is spent on its contents."""
-    if not file.parent.is_dir():
-        raise ConfigError(f"{file} cannot be written: its folder does not exist")
-    if file.is_dir() or not os.access(file if file.exists() else file.parent, os.W_OK):
-        raise ConfigError(f"{file} cannot be written here", "choose a file in a folder you can write to")
+def outputs(origin: Origin | None = None) -> Outputs:
+    """Return the files of the running command. Unless told otherwise, they are of the swarm that it found."""
+    from p2ptrain.operations.outputs.guard import Outputs
+    from p2ptrain.operations.outputs.origin import Origin
+
+    context = click.get_current_context()
+    found: Outputs = context.meta.setdefault(OUTPUTS, Outputs(context.command_path.partition(" ")[2]))
+    if origin is not None:
+        found.origin = origin
+    elif not found.origin.key and (folder := subject.current()):
+        found.origin = Origin.of_swarm(folder)
+    return found
 
 
-def _check_json_file(_: click.Context, __: click.Parameter, json_file: str | None) -> str | None:
-    if json_file not in (None, "-"):
-        check_writable(Path(json_file))
+def check_json_file() -> None:
+    """Raise unless the file of `--json`, if any, may be written."""
+    context = click.get_current_context(silent=True)
+    if context is not None and JSON_FILE in context.meta:
+        from p2ptrain.operations.outputs import likeness
+
+        outputs().check(context.meta[JSON_FILE], likeness.any_json)
+
+
+def _note_json_file(context: click.Context, _: click.Parameter, json_file: str | None) -> str | None:
+    if json_file not in (None, "-") and not context.resilient_parsing:
+        context.meta[JSON_FILE] = Path(json_file)
+        check_json_file()
     return json_file
 
 
@@ -111,7 +130,7 @@ json_option = click.option(
     is_flag=False,
     flag_value="-",
     default=None,
-    callback=_check_json_file,
+    callback=_note_json_file,
     metavar="[FILE]",
     help="Write the result as JSON to stdout or FILE.",
 )
@@ -124,16 +143,19 @@ def write_json(value: Any, json_file: str) -> None:
     if json_file == "-":
         sys.stdout.write(data.decode())
         return
-    with writing(json_file):
-        Path(json_file).write_bytes(data)
+    from p2ptrain.operations.outputs import likeness
+
+    outputs().check(file := Path(json_file), likeness.json_like(document))
+    with outputs().writing(file):
+        file.write_bytes(data)
 
 
 def print_result(value: Any, text: str, json_file: str | None, *, is_costly: bool = False) -> None:
     """Print a result as text, or write it as JSON. A costly one is still printed if JSON goes to a file."""
-    if json_file is not None:
-        write_json(value, json_file)
     if json_file is None or (is_costly and json_file != "-"):
         click.echo(text)
+    if json_file is not None:
+        write_json(value, json_file)
 
 
 def is_quiet() -> bool:

@@ -45,7 +45,7 @@ def predict_many(model: TrainedModel, sources: list[Path], out: Path | None, sor
         raise ConfigError(f"{out} is the name of a picture", "give -o the name of a CSV file")
     pictures = pictures_in(sources)
     if sort is None:
-        return write_predictions(chain([HEADER], answers(model, pictures)), sources[0], out)
+        return write_predictions(chain([HEADER], answers(model, pictures)), out)
     if not any(one.resolve().is_relative_to(sort.resolve()) for one in sources):
         # The copies of an earlier run may be in the folder that is sorted.
         pictures = {
@@ -61,7 +61,7 @@ def predict_many(model: TrainedModel, sources: list[Path], out: Path | None, sor
             yield answer
 
     if out:
-        write_predictions(chain([HEADER], sorted_answers()), sources[0], out)
+        write_predictions(chain([HEADER], sorted_answers()), out)
     else:
         with waiting("sorting"):
             list(sorted_answers())

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from p2ptrain.cli.common.output import outputs
 from p2ptrain.display.svg import Chart, bounds, runs
+from p2ptrain.operations.outputs import likeness
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.system.installation import extra_hint
 
@@ -64,6 +66,12 @@ def check(path: Path) -> None:
         raise ConfigError(f"{path.parent} is not a folder", "create it, or choose another path for the plot")
 
 
+def claim(path: Path) -> None:
+    """Like `check`, for the output of a command."""
+    check(path)
+    outputs().check(path, likeness.plot)
+
+
 def draw_variants(path: Path, title: str, names: dict[str, bool], panels: list[PlotPanel]) -> None:
     """Draw the panels side by side, with a table below. `names` maps each chart to whether it is a loss."""
     from matplotlib.figure import Figure
@@ -110,7 +118,7 @@ def draw_scaling(
 
 def _save(figure: Figure, path: Path) -> None:
     with writing(path):
-        figure.savefig(path, dpi=DOTS_PER_INCH)
+        figure.savefig(path, dpi=DOTS_PER_INCH, metadata={"Creator": likeness.PLOTTER})
 
 
 def _chart(axes: Axes, index: int, name: str, panel: PlotPanel) -> None:

@@ -22,6 +22,10 @@ def turn_to(folder: SwarmFolder) -> None:
     _met.append(folder)
 
 
+def current() -> SwarmFolder | None:
+    return _met[-1] if _met else None
+
+
 def tell_damage(folder: SwarmFolder) -> None:
     from p2ptrain.home import damage
 

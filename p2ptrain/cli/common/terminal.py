@@ -30,6 +30,7 @@ class Terminal(Frontend):
 
     def turn_to(self, folder: SwarmFolder) -> None:
         subject.turn_to(folder)
+        output.check_json_file()  # now it is known which swarm the result is about
 
     def has_named_data(self) -> bool:
         context = click.get_current_context(silent=True)

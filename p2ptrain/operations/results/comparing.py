@@ -9,6 +9,8 @@ from p2ptrain.control.api import Point
 from p2ptrain.display.scores import metrics_in
 from p2ptrain.home import history, result, stages
 from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.operations.outputs import likeness
+from p2ptrain.operations.outputs.guard import Outputs
 from p2ptrain.operations.results.model_card import shareable
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.experiment import merit
@@ -156,13 +158,25 @@ def _curves(points: list[Point]) -> dict[str, list[Sample]]:
     return {name: [curve[step] for step in sorted(curve)] for name, curve in curves.items()}
 
 
-def write_tensorboard(comparison: Comparison, out: Path) -> None:
-    """Write a folder for each stage, in place of what this has written there before. Raises OSError."""
+def _events_folder(run: Run, out: Path) -> Path:
+    name = "".join(one if one.isalnum() or one in "-_.=" else "-" for one in run.name).strip(".")
+    return out / "-".join(filter(None, (f"{run.stage:02}", name)))
+
+
+def check_tensorboard(outputs: Outputs, comparison: Comparison, out: Path) -> None:
+    """Raise unless the curves that are there may be replaced."""
+    if out.exists() and not out.is_dir():
+        raise ConfigError(f"{out} already exists, and is no folder", "choose another name")
+    old = [one for run in comparison.runs for one in _events_folder(run, out).glob(EVENTS)]
+    outputs.check_all(old, likeness.curves)
+
+
+def write_tensorboard(outputs: Outputs, comparison: Comparison, out: Path) -> None:
+    """Write a folder for each stage, in place of the checked curves. Raises OSError."""
     from tensorboardX import SummaryWriter
 
     for run in comparison.runs:
-        name = "".join(one if one.isalnum() or one in "-_.=" else "-" for one in run.name).strip(".")
-        place = out / "-".join(filter(None, (f"{run.stage:02}", name)))
+        place = _events_folder(run, out)
         for old in place.glob(EVENTS):
             old.unlink()
         with SummaryWriter(str(place.absolute()), filename_suffix=".p2ptrain") as writer:
@@ -172,3 +186,5 @@ def write_tensorboard(comparison: Comparison, out: Path) -> None:
                     writer.add_scalar(tag, sample.value, sample.step, sample.time)
             for metric, value in run.test.items():
                 writer.add_scalar(f"test/{metric}", value, run.steps)
+        for new in place.glob(EVENTS):
+            outputs.note(new)

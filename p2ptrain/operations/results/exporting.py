@@ -2,7 +2,8 @@
 
 import math
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,9 +12,13 @@ from typing import TYPE_CHECKING, Any
 from p2ptrain import __version__
 from p2ptrain.home import outcome
 from p2ptrain.home.home import Home
+from p2ptrain.operations.frontend import status_line_hidden
+from p2ptrain.operations.outputs import likeness, receipts
+from p2ptrain.operations.outputs.guard import Outputs
+from p2ptrain.operations.outputs.likeness import README
 from p2ptrain.operations.results import visiting
 from p2ptrain.operations.results.choosing import LAST, swarm_model
-from p2ptrain.operations.results.model_card import MARK, Card, shareable
+from p2ptrain.operations.results.model_card import Card, shareable
 from p2ptrain.operations.results.models import shared_result, trained_result
 from p2ptrain.operations.swarms.snapshots import find_kept, fragments_of
 from p2ptrain.protocol.caveats import sentences_of
@@ -25,14 +30,16 @@ if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
     from p2ptrain.trainer.evaluation import Evaluation
     from p2ptrain.trainer.loop.result import LoopResult
-    from p2ptrain.trainer.result import TrainedModel
+    from p2ptrain.trainer.result import ModelCard, TrainedModel
 
 UNKNOWN_LICENCE = "unknown: ask the author of the task's package"
 
-EXPORTED_FILES = re.compile(r"(adapter_|generation_)?(config\.json|model.*\.safetensors(\.index\.json)?)")
+EXPORTED_FILES = re.compile(
+    r"(adapter_|generation_)?(config\.json|model(-\d+-of-\d+)?\.safetensors(\.index\.json)?)"
+)
 """Left over from an earlier export, these files would be loaded instead of the new ones."""
 
-README = "README.md"
+STAGING = ".p2ptrain-"
 
 GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
 
@@ -118,24 +125,64 @@ def samples_at(folder: SwarmFolder, step: int) -> int | None:
     return round(last.samples * step / last.step) if last and last.step else None
 
 
-def save_with_card(result: TrainedModel, path: Path, measured: Evaluation | None, **extra: Any) -> str:
-    """Write the weights to `path` and a `.json` card next to them. Return a message for the user.
+def card_of(weights: Path) -> Path:
+    return weights.with_suffix(".json" if weights.suffix != ".json" else ".json.json")
+
+
+def check_weights(outputs: Outputs, path: Path, *, has_card: bool = True) -> None:
+    """Raise unless a file of weights, and its card, may be written."""
+    if path.is_dir():
+        raise ConfigError(f"{path} cannot be written: it is a folder", "name a file in it")
+    outputs.check_all([path, card_of(path)] if has_card else [path], likeness.weights_with(card_of(path)))
+
+
+def check_folder(outputs: Outputs, out: Path, form: str) -> None:
+    """Raise unless the folder is new, empty or an earlier export whose card and weights may be replaced."""
+    if not out.exists():
+        return
+    if not likeness.has_export(out) and (out.is_file() or any(one.name[0] != "." for one in out.iterdir())):
+        raise ConfigError(f"{out} already exists and is not an earlier export", "choose another path with -o")
+    out = out.resolve()
+    outputs.check_all([out / README, *_of_form(out, form)], likeness.part_of_export)
+
+
+def save_alone(outputs: Outputs, result: LoopResult, path: Path) -> str:
+    """Write a script's weights to a checked file, and return a note. Raises P2PTrainError."""
+    with _staging(path, path.parent) as new:
+        note = result.save(new / path.name)
+        outputs.replace(_with_usual_mode([new / path.name]), path.parent)
+    return note
+
+
+def save_with_card(
+    outputs: Outputs, result: TrainedModel, path: Path, measured: Evaluation | None, **extra: Any
+) -> str:
+    """Write the weights to the checked `path` and a `.json` card next to them. Return a message for the user.
 
     `measured` is the result on test data, and `extra` holds further fields of the card.
 
     Raises:
-        ConfigError: a file cannot be written.
+        P2PTrainError: a file cannot be written.
     """
+    from p2ptrain.trainer.export_files import write_json
+
+    with _staging(path, path.parent) as new:
+        result.save(weights := new / path.name)
+        write_json(_card(result, weights, measured, extra | {"origin": outputs.origin.key}), card_of(weights))
+        outputs.replace(_with_usual_mode([weights, card_of(weights)]), path.parent)
+    return f"wrote {path} ({path.stat().st_size / 1e6:.3g} MB) and {card_of(path)}"
+
+
+def _card(result: TrainedModel, path: Path, measured: Evaluation | None, extra: dict[str, Any]) -> ModelCard:
     from p2ptrain.data.loaders.catalogue import LICENCES
     from p2ptrain.net.trust.certificates import wall_clock
-    from p2ptrain.trainer.result import ModelCard, write_card
+    from p2ptrain.trainer.result import ModelCard
 
-    digest = result.save(path)
     setup = result.setup
     given: dict[str, Any] = {"steps": result.step} | extra
-    card = ModelCard(
+    return ModelCard(
         file=path.name,
-        sha256=digest,
+        sha256=receipts.digest_of(path).hex(),
         date=wall_clock().isoformat(timespec="seconds"),
         p2ptrain=__version__,
         task=setup.task,
@@ -154,59 +201,69 @@ def save_with_card(result: TrainedModel, path: Path, measured: Evaluation | None
         is_personal=result.is_personal,
         data_licence=str(setup.task_config.get("data_licence") or LICENCES.get(setup.task, UNKNOWN_LICENCE)),
     )
-    card_path = path.with_suffix(".json" if path.suffix != ".json" else ".json.json")
-    write_card(card, card_path)
-    return f"wrote {path} ({path.stat().st_size / 1e6:.3g} MB) and {card_path}"
-
-
-def check_folder(out: Path) -> None:
-    """Raise ConfigError unless the folder is new, empty or an earlier export."""
-    card = out / README
-    is_ours = card.is_file() and MARK.encode() in card.read_bytes()
-    if not is_ours and out.exists() and (out.is_file() or any(f.name[0] != "." for f in out.iterdir())):
-        raise ConfigError(f"{out} already exists and is not an earlier export", "choose another path with -o")
 
 
 def write_folder(
-    result: TrainedModel | LoopResult, card: Card, form: str, out: Path
+    outputs: Outputs, result: TrainedModel | LoopResult, card: Card, form: str, out: Path
 ) -> tuple[str, list[Path]]:
     """Return a note on using the folder, and its new files. If this fails, an earlier export stays intact."""
     from p2ptrain.data import licence as data_licence
 
     out = out.resolve()
-    durable.make_folder(out.parent, durable.USUAL_FOLDER)
-    with full_disk.filling(out, "-o"), durable.staging(_beside_or_in(out), ".p2ptrain-") as new:
+    durable.delete_leftovers(out.parent, STAGING)
+    with _staging(out, out if out.exists() else out.parent) as new:  # it may be another disk than its parent
         note, readme = _export(result, form, new, card.manifest), new / README
-        card = replace(card, licence_file=next((one.name for one in data_licence.files_in(new)), ""))
+        licence_file = next((one.name for one in data_licence.files_in(new)), "")
+        card = replace(card, licence_file=licence_file, origin=outputs.origin.key)
         readme.write_text(card.text(form, result.parameters, result.step or 0, note), "utf-8", newline="\n")
-        files = [entry for entry in new.iterdir() if entry.is_file()]
-        mode = readme.stat().st_mode  # follow the umask; safetensors makes its files private
-        for file in files:
-            if file.stat().st_mode != mode:
-                file.chmod(mode)
-            durable.sync(file)
-        _put_in_place(files, out, outdated_files(form))
+        files = _with_usual_mode([entry for entry in new.iterdir() if entry.is_file()])
+        _put_in_place(outputs, files, out, form)
     return note, [out / file.name for file in files]
 
 
-def _beside_or_in(out: Path) -> Path:
-    """An existing folder may be on another disk than its parent."""
-    durable.delete_leftovers(out.parent, ".p2ptrain-")
-    return out if out.exists() else out.parent
+@contextmanager
+def _staging(out: Path, place: Path) -> Iterator[Path]:
+    """Yield a folder in `place` for the files of `out`, and explain a failure to write them."""
+    from safetensors import SafetensorError
+
+    try:
+        durable.make_folder(place, durable.USUAL_FOLDER)
+        with full_disk.filling(out, "-o"), durable.staging(place, STAGING) as new:
+            yield new
+    except (OSError, SafetensorError) as error:
+        if isinstance(error, OSError) and error.errno is None:  # transformers raises it for a bad model
+            raise
+        raise ConfigError(f"{out} cannot be written: {error}", "choose another path with -o") from None
 
 
-def _put_in_place(files: list[Path], out: Path, outdated: re.Pattern[str]) -> None:
+def _with_usual_mode(staged: list[Path]) -> list[Path]:
+    """Let files follow the umask, as a new one does. safetensors makes its own private."""
+    (probe := staged[0].with_name(STAGING)).touch()
+    for file in staged:
+        with suppress(OSError):  # the file system may not support permissions
+            file.chmod(probe.stat().st_mode)
+    return staged
+
+
+def _put_in_place(outputs: Outputs, files: list[Path], out: Path, form: str) -> None:
     """Move files into an export's folder, so that it never lacks weights, and a killed run can be repeated.
 
     The card is what marks an export. So a first one comes first, and a later one only after its weights.
     """
+    targets = [out / file.name for file in files]
+    outdated = [one for one in _of_form(out, form) if one not in targets]
+    with status_line_hidden():  # only now are the names of all files known
+        outputs.check_all([*targets, *outdated], likeness.part_of_export)
     durable.make_folder(out, durable.USUAL_FOLDER)
     is_first = not (out / README).exists()
-    for file in sorted(files, key=lambda one: (one.name == README) != is_first):
-        durable.move(file, out / file.name)
-    for old in set(out.iterdir()) - {out / file.name for file in files}:
-        if outdated.fullmatch(old.name):
-            durable.remove(old)
+    for old in sorted(out.iterdir(), key=lambda one: one.name == README):
+        if old.is_file() and likeness.part_of_export(old, outputs.origin):  # the new card could not tell
+            outputs.note(old)
+    outputs.replace(sorted(files, key=lambda one: (one.name == README) != is_first), out, outdated)
+
+
+def _of_form(out: Path, form: str) -> list[Path]:
+    return sorted(one for one in out.glob("*") if outdated_files(form).fullmatch(one.name))
 
 
 def outdated_files(form: str) -> re.Pattern[str]:

@@ -14,6 +14,7 @@ from p2ptrain.display.scores import own_metrics
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.admission.swarm_state import Profile
+from p2ptrain.operations.outputs.likeness import CARD_MARK, ORIGIN_LINE
 from p2ptrain.operations.results.credit import read_credit
 from p2ptrain.operations.results.overview import read_overview
 from p2ptrain.operations.results.visiting import is_visitor
@@ -26,7 +27,6 @@ from p2ptrain.trainer.data.folders import HUB_PREFIX
 if TYPE_CHECKING:
     from p2ptrain.trainer.evaluation import Evaluation
 
-MARK = "Trained with p2ptrain"
 CONTRIBUTORS_MAX = 200
 
 LOADING = {
@@ -55,6 +55,7 @@ class Card:
 
     `history` has further facts: which weights these are, and the data of earlier stages.
     `licence_file` is the name of the base model's licence, if the export has it.
+    `origin` tells this swarm's exports from those of another with the same name.
     """
 
     manifest: Manifest
@@ -64,6 +65,7 @@ class Card:
     history: dict[str, str] = field(default_factory=dict)
     licence_file: str = ""
     view: Overview | None = None
+    origin: str = ""
 
     @classmethod
     def of(
@@ -100,11 +102,12 @@ class Card:
             ),
             f"# {_literal(self.manifest.name)}",
             self.profile.about and _literal(self.profile.about),
-            f"{MARK} {__version__}.",
+            f"{CARD_MARK} {__version__}.",
             "\n".join(f"- {name}: {_literal(value)}" for name, value in facts.items() if value),
             f"```{'sh' if form.startswith('gguf') else 'python'}\n{LOADING[form]}\n```",
             note,
             "\n".join(["## Contributors\n", *names]) if names else "",
+            self.origin and ORIGIN_LINE.format(self.origin),
         ]
         return "\n\n".join(filter(None, parts)) + "\n"
 

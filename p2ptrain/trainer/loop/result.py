@@ -15,7 +15,7 @@ from torch import nn
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.system import durable
+from p2ptrain.system import durable, portable
 from p2ptrain.trainer import export_files, older_libraries
 from p2ptrain.trainer.evaluation import Evaluation
 from p2ptrain.trainer.libraries import require
@@ -139,11 +139,10 @@ class LoopResult:
             raise ConfigError("the script has not evaluated its weights yet", "let it train longer") from None
 
     def save(self, file: Path) -> str:
-        """Write the state dict to one file, and return the note from `export`."""
-        durable.make_folder(file.parent, durable.USUAL_FOLDER)
-        with TemporaryDirectory() as folder, durable.new_version(file, durable.USUAL) as new:
+        """Write the state dict to a new file, and return the note from `export`."""
+        with TemporaryDirectory(dir=file.parent, ignore_cleanup_errors=True) as folder:
             note = self.export(export_files.STATE_DICT, Path(folder))
-            shutil.copyfile(Path(folder, "model.safetensors"), new)
+            portable.move(Path(folder, "model.safetensors"), file)
         return note
 
     def export(self, form: str, folder: Path) -> str:

@@ -21,7 +21,7 @@ from p2ptrain.cli.common.options import (
     strategy_option,
     strategy_set_option,
 )
-from p2ptrain.cli.common.output import json_option, print_result
+from p2ptrain.cli.common.output import json_option, outputs, print_result
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.node import strategies
 from p2ptrain.protocol.manifest import AUTO
@@ -100,7 +100,7 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
     losses, which is measured once and cached.
     """
     if plot is not None:
-        plots.check(plot)
+        plots.claim(plot)
     _check_together(task, peers, options)
     options = simulated.with_defaults(task, options)
     scenario = _scenario(task, options)
@@ -133,7 +133,8 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
             title, axis = f"{task}: time to the same test loss", SPEEDUP_AXIS
     print_result(figures, text, json_file, is_costly=True)
     if plot is not None:
-        plots.draw_scaling(plot, title, axis, peers, lines)
+        with outputs().writing(plot):
+            plots.draw_scaling(plot, title, axis, peers, lines)
 
 
 def _check_together(task: str, peers: list[int], options: dict[str, Any]) -> None:

@@ -19,10 +19,10 @@ from p2ptrain.cli.commands.demo import DemoResult, comparison_chart
 from p2ptrain.cli.commands.report import charts, run_section, scores_section
 from p2ptrain.cli.commands.report.charts import ReportLink, curves
 from p2ptrain.cli.commands.version import package_version
+from p2ptrain.cli.common import plots
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import DURATION
-from p2ptrain.cli.common.output import json_option, say, write_json
-from p2ptrain.cli.common.plots import draw_report
+from p2ptrain.cli.common.output import json_option, outputs, say, write_json
 from p2ptrain.control.api import PeerTraffic, Point, Status
 from p2ptrain.display import claims, curve, overview, svg
 from p2ptrain.display.formatting import human_bytes, human_seconds, lasting, number, percent
@@ -36,6 +36,7 @@ from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.strategies import is_personal
 from p2ptrain.operations.home import daemon_status, find_swarm, node_identity
+from p2ptrain.operations.outputs import likeness
 from p2ptrain.operations.results.model_card import shareable
 from p2ptrain.operations.results.overview import read_overview
 from p2ptrain.operations.results.report_data import (
@@ -46,7 +47,7 @@ from p2ptrain.operations.results.report_data import (
     since_last_step,
     with_totals,
 )
-from p2ptrain.protocol.errors import ConfigError, writing
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.scorecard import Scorecard
 from p2ptrain.protocol.types import plural
@@ -86,6 +87,10 @@ def report(
     """Write a self-contained HTML report on SWARM (default: the one joined last)."""
     now = wall_clock()
     folder = find_swarm(home, swarm)
+    if json_file is None:
+        outputs().check(Path(output), likeness.report)
+        if png:
+            plots.claim(Path(png))
     demo = _read_demo(demo_file) if demo_file else None
     status = daemon_status(home, folder)
     after = (now - timedelta(seconds=since)).timestamp() if since else 0.0
@@ -120,13 +125,14 @@ def report(
         )
         return
     if png:
-        draw_report(Path(png), metadata.title, curves(data.moments))
+        with outputs().writing(Path(png)):
+            plots.draw_report(Path(png), metadata.title, curves(data.moments))
         say(f"wrote {png}")
     run = run_section.section(
         account, status, now.timestamp(), is_private=consent.is_private(folder), view=view
     )
     page = render(data, metadata, demo, now.astimezone(UTC), run, "" if since else overview.length(view))
-    with writing(output):
+    with outputs().writing(Path(output)):
         Path(output).write_text(page, encoding="utf-8")
     say(f"wrote {output} ({len(page.encode()) / 1000:.0f} kB)")
 

@@ -107,7 +107,12 @@ def swarm() -> None:
 @yes_option
 @click.option("--agreed", is_flag=True, hidden=True, help="`start` has asked about sharing.")
 @click.option("--with-server", is_flag=True, hidden=True, help="`start` has been given one.")
-@click.option("--draft", type=click.Path(path_type=Path), hidden=True, help="Leave it here, for `start`.")
+@click.option(
+    "--draft",
+    type=click.Path(file_okay=False, path_type=Path),
+    hidden=True,
+    help="Leave it here, for `start`.",
+)
 @pass_home
 def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""

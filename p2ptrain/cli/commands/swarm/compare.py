@@ -6,7 +6,7 @@ import click
 
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import swarm_option
-from p2ptrain.cli.common.output import is_live, json_option, print_result, say
+from p2ptrain.cli.common.output import is_live, json_option, outputs, print_result, say
 from p2ptrain.display.formatting import number, table
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import find_swarm
@@ -37,11 +37,13 @@ def compare(
     from p2ptrain.operations.results import comparing
 
     comparison = comparing.compare(find_swarm(home, name), by)
+    if tensorboard is not None:
+        comparing.check_tensorboard(outputs(), comparison, parse_path(tensorboard))
     print_result(comparison, "\n".join(_lines(comparison)), json_file)
     if json_file is None and is_live():
         _draw(comparison)
     if tensorboard is not None:
-        comparing.write_tensorboard(comparison, parse_path(tensorboard))
+        comparing.write_tensorboard(outputs(), comparison, parse_path(tensorboard))
         say(f"wrote the curves; see them with: tensorboard --logdir {tensorboard}")
 
 

@@ -12,7 +12,7 @@ from msgspec import Struct
 from p2ptrain.cli.common import plots
 from p2ptrain.cli.common.context import use_data
 from p2ptrain.cli.common.options import NATURAL, POSITIVE, data_option, device_option, parse_settings
-from p2ptrain.cli.common.output import json_option, print_result, say
+from p2ptrain.cli.common.output import json_option, outputs, print_result, say
 from p2ptrain.cli.common.plots import PlotPanel, VariantCurves
 from p2ptrain.display.formatting import number, percent, table
 from p2ptrain.operations.tasks.comparing import TaskVariant, VariantResult, score_text, train_variants
@@ -81,11 +81,12 @@ def compare(
     use_data(data)
     name, variants = combine(pairs)
     if plot is not None:
-        plots.check(plot)
+        plots.claim(plot)
     results = Comparison(task, name, train_variants(task, variants, **options))
     print_result(results, _table(results), json_file, is_costly=True)
     if plot is not None:
-        plots.draw_variants(plot, _title(results), *_panels(results))
+        with outputs().writing(plot):
+            plots.draw_variants(plot, _title(results), *_panels(results))
         say(f"wrote {plot}")
 
 

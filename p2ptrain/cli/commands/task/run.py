@@ -21,11 +21,13 @@ from p2ptrain.cli.common.options import (
     parse_settings,
     set_option,
 )
-from p2ptrain.cli.common.output import check_writable, json_option, print_result, say, warn
+from p2ptrain.cli.common.output import json_option, outputs, print_result, say, warn
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.display.formatting import human_seconds, lasting, number, percent
 from p2ptrain.display.scores import own_metrics
-from p2ptrain.operations.results.exporting import save_with_card
+from p2ptrain.operations.outputs.guard import check_writable
+from p2ptrain.operations.outputs.origin import Origin
+from p2ptrain.operations.results.exporting import check_weights, save_with_card
 from p2ptrain.operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.trainer.process.messages import Setup
@@ -87,6 +89,7 @@ def run(
     """Train TASK on this computer alone. Ctrl+C stops early and shows the result so far."""
     if save is not None:
         check_writable(Path(save))
+        check_weights(outputs(Origin.of_task(name)), Path(save))
     load_torch()
     from p2ptrain.trainer.solo import SoloRun
 
@@ -123,7 +126,7 @@ def run(
         file=save or "",
     )
     if save is not None:
-        say(save_with_card(result, Path(save), outcome.test, samples=outcome.samples))
+        say(save_with_card(outputs(), result, Path(save), outcome.test, samples=outcome.samples))
     print_result(outcome, _format_run(outcome), json_file)
 
 
@@ -135,7 +138,7 @@ def _saved_on_failure(trainer: SoloRun, save: str | None) -> Iterator[None]:
     except (P2PTrainError, KeyboardInterrupt) as error:
         if save is not None and not isinstance(error, WeightsError) and (result := trainer.result()).step:
             reason = getattr(error, "message", "interrupted")
-            saved = save_with_card(result, Path(save), None, unmeasured=reason)
+            saved = save_with_card(outputs(), result, Path(save), None, unmeasured=reason)
             warn(f"kept step {result.step:,}: {saved}")
         raise
 
