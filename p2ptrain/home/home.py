@@ -93,11 +93,15 @@ def lock_home(home: Home) -> Iterator[None]:
 
 
 @contextmanager
-def lock_for_migration(home: Home) -> Iterator[None]:
-    """Wait for any other migration. Raise AlreadyRunningError if another process has locked the home."""
+def lock_for_migration(home: Home, *, beside_daemon: bool = False) -> Iterator[None]:
+    """Wait for any other migration. Raise AlreadyRunningError if another process has locked the home.
+
+    Work `beside_daemon` if that is known to run another swarm.
+    """
     from filelock import FileLock
 
-    with FileLock(home.migration_lock), nullcontext() if home.path in _locked else _without_daemon(home):
+    is_free = beside_daemon or home.path in _locked
+    with FileLock(home.migration_lock), nullcontext() if is_free else _without_daemon(home):
         yield
 
 

@@ -1,11 +1,12 @@
 """Finds a home's swarms, its settings and its daemon."""
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.home.home import Home
-from p2ptrain.operations.frontend import current, detail, say
+from p2ptrain.home.home import AlreadyRunningError, Home, lock_for_migration
+from p2ptrain.operations.frontend import current, detail, say, warn
 from p2ptrain.protocol.errors import ConfigError, ControlError, NoAnswerError, NotRunningError
 from p2ptrain.protocol.types import peer_text
 from p2ptrain.system.polling import poll
@@ -19,12 +20,36 @@ RESTART_S = 20.0
 
 
 def find_swarm(home: Home, name: str | None) -> SwarmFolder:
-    """Return the named swarm, or the one joined last. Raise ConfigError if there is no unique match."""
+    """Return the named swarm, or the one joined last, in the stage that was signed last.
+
+    Raises ConfigError if there is no unique match.
+    """
     from p2ptrain.home.swarms import Swarms
 
     folder = Swarms(home.swarms).find(name)
+    if folder.stage() > 1:
+        try:
+            complete_stage(home, folder)
+        except (OSError, ConfigError) as error:  # most commands can do without
+            warn(f"the files of stage {folder.stage() - 1} cannot be put aside: {error}")
     current().turn_to(folder)
     return folder
+
+
+def complete_stage(home: Home, folder: SwarmFolder) -> None:
+    """Do what follows the signing of a stage, unless that is done. May raise OSError or ConfigError."""
+    from p2ptrain.home import stages
+    from p2ptrain.operations.data import data_stamp
+
+    if stages.has_entered(folder):
+        return
+    if (coming := folder.own_data().coming) and coming.stage == folder.stage():
+        data_stamp.save(folder)
+    running = daemon_status(home)
+    is_elsewhere = running is not None and not running.swarm.id.startswith(folder.path.name)
+    # The swarm's own daemon does this when it restarts.
+    with suppress(AlreadyRunningError), lock_for_migration(home, beside_daemon=is_elsewhere):
+        stages.enter(folder)
 
 
 def connect(home: Home) -> Client:

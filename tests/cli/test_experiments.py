@@ -8,6 +8,7 @@ import pytest
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from p2ptrain.home.stages import has_entered
 from tests.cli.friends import said
 
 TASK = """
@@ -167,3 +168,31 @@ def test_members_follow_a_series_of_experiments(homes, edit, tmp_path, monkeypat
         assert json.loads((tmp_path / "model.json").read_text("utf-8"))["metrics"] == {
             "miss": run["test"]["miss"]
         }
+
+
+@pytest.mark.usefixtures("forked_trainers")
+def test_a_stage_is_completed_while_another_swarm_trains(home, tmp_path):
+    home.found("--steps=6")
+    home.start()
+    finishes(home, 1)
+    home.stop()
+    home.found("--name=other")
+    home.start_paused()
+    said(home, "swarm", "next", "--swarm=test", "--fresh", "--yes")
+    said(home, "export", "test", "--stage=1", "-o", tmp_path / "first.safetensors")
+    assert json.loads((tmp_path / "first.json").read_bytes())["steps"] == 6
+
+
+@pytest.mark.usefixtures("forked_trainers")
+def test_a_repeated_command_tells_the_daemon_of_the_stage_that_it_has_signed(home, monkeypatch):
+    home.found("--steps=6")
+    home.start()
+    finishes(home, 1)
+    command = "swarm", "next", "--fresh", "--name=two", "--yes"
+    with monkeypatch.context() as killed:
+        killed.setattr("p2ptrain.operations.swarms.stages.enter", lambda *_: None)
+        said(home, *command)
+    said(home, "history")
+    assert not has_entered(home.folder), "no command moves the files of a running daemon"
+    said(home, *command)
+    finishes(home, 2)

@@ -2,9 +2,10 @@
 
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 from p2ptrain.cli.commands import start
+from p2ptrain.home import damage
 from p2ptrain.operations.outputs.guard import Outputs
 from p2ptrain.operations.outputs.origin import Origin
 from tests.cli.computers import (
@@ -121,6 +122,22 @@ def test_swarm_next(pc, tmp_path, extent):
     trains_to_the_end(pc)
     succeeds(pc, *command)
     assert pc.folder.stage() == 3, "once the stage has ended, the same command begins another"
+
+
+def test_the_last_experiment_can_be_exported_wherever_the_next_was_cut(pc, tmp_path, extent):
+    pc.found("--steps=6")
+    trains_to_the_end(pc)
+    succeeds(pc, "export", "-o", before := tmp_path / "before.safetensors")
+    disk = Disk(root := pc.home.parent)
+    with disk.recording():
+        succeeds(pc, "swarm", "next", "--fresh", "--name=two", "--yes")
+    half_done = [cut for cut in disk.cuts if any("/stages" in name for name in cut.tree)]
+    for cut in some(half_done, extent, 6):
+        restore(root, cut.tree)
+        outcome = pc.call("export", "--stage=1", "-o", after := tmp_path / "after.safetensors")
+        assert outcome.code == 0, f"TEST_SEED={SEED}: {cut.moment}: {outcome.err}"
+        torch.testing.assert_close(load_file(after), load_file(before), rtol=0, atol=0)
+        assert damage.find(pc.folder) == []
 
 
 def test_swarm_add(pc, tmp_path, extent):

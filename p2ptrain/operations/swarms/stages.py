@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Status
-from p2ptrain.home.home import AlreadyRunningError, Home, lock_home
+from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import confirm, say, waiting, warn
-from p2ptrain.operations.home import daemon_status, notify_daemon, settings_or_defaults
+from p2ptrain.operations.home import complete_stage, daemon_status, notify_daemon, settings_or_defaults
 from p2ptrain.operations.plans import group_wishes
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.planning.stage import OF_THE_FILES
@@ -126,15 +126,9 @@ def sign(folder: SwarmFolder, manifest: Manifest) -> None:
 
 def enter(home: Home, folder: SwarmFolder) -> None:
     """Bring this computer's files and its daemon to the signed stage. This can be repeated."""
-    from p2ptrain.home import stages
-    from p2ptrain.operations.data import data_stamp
-
     stage = folder.stage()
     folder.save_own_data(folder.own_data())
-    if folder.manifest().task == "text" and not stages.has_entered(folder):
-        data_stamp.save(folder)
-    with suppress(AlreadyRunningError), lock_home(home):  # a daemon does this when it restarts
-        stages.enter(folder)
+    complete_stage(home, folder)
     say(f"`{folder.title}` is in stage {stage}; `p2ptrain export --stage {stage - 1}` gives the model before")
     notify_daemon(home, folder)
 

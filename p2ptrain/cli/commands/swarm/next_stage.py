@@ -22,6 +22,7 @@ from p2ptrain.cli.common.options import (
 from p2ptrain.cli.common.output import say, warn
 from p2ptrain.cli.common.starting.background import start_detached
 from p2ptrain.home.home import Home
+from p2ptrain.home.stages import has_entered
 from p2ptrain.operations.home import daemon_status, find_swarm
 from p2ptrain.operations.stopping import refuse_to_switch
 from p2ptrain.operations.swarms.pinning import is_own
@@ -120,6 +121,8 @@ def _next_experiment(
         say(f"`{name}` is stage {stage}, and is not begun again")
         if stage < folder.stage():
             return
+        if not has_entered(folder):  # the command was killed before it told the daemon
+            enter(home, folder)
     if wait and daemon_status(home) is None:
         start_detached(home, ["start", folder.swarm.hex()])
     elif wait and (running := daemon_status(home)):
