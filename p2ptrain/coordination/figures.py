@@ -55,6 +55,13 @@ def is_better(best: Figure, last: Figure, error: float, *, is_text: bool) -> boo
     return has_declined(last, best, is_text=is_text) and not is_chance
 
 
+def beats(new: Figure, old: Figure, *, is_text: bool) -> bool:
+    """Return whether weights are better at all: by their loss, or by a classifier's accuracy."""
+    if is_text or new.accuracy is None or old.accuracy is None or not math.isfinite(new.loss):
+        return new.loss < old.loss
+    return new.loss < old.loss or new.accuracy > old.accuracy
+
+
 def is_spoilt(new: Figure, old: Figure, *, is_text: bool) -> bool:
     """Return whether a loss has risen far, and a classifier also gets clearly fewer examples right."""
     if new.accuracy is not None and old.accuracy is not None and not is_text:

@@ -108,6 +108,8 @@ class Result(Struct, frozen=True):
     data: identifies the member's own files on which the figures were measured; empty if it has none.
     settled: set with `is_final`, unless the run is one that `node/ending/last.py` or a solved head ends.
     unseen: the score on the held-out chats of a small file, before they were learnt.
+    to_beat: the figure of the result that the run had before it was lengthened. Those weights became `best`,
+        and later ones take their place only by being better.
     """
 
     best: Best | None = None
@@ -120,6 +122,7 @@ class Result(Struct, frozen=True):
     settled: Settled | None = None
     unseen: Unseen | None = None
     tested: Tested | None = None
+    to_beat: Figure | None = None
 
     @property
     def kept(self) -> Best | None:

@@ -192,7 +192,7 @@ def test_a_repeated_command_tells_the_daemon_of_the_stage_that_it_has_signed(hom
     with monkeypatch.context() as killed:
         killed.setattr("p2ptrain.operations.swarms.stages.enter", lambda *_: None)
         said(home, *command)
-    said(home, "history")
+    said(home, "swarm", "show")
     assert not has_entered(home.folder), "no command moves the files of a running daemon"
     said(home, *command)
     finishes(home, 2)

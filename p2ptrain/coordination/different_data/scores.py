@@ -100,7 +100,13 @@ def weights_of(sizes: dict[PeerId, int]) -> dict[PeerId, float]:
 
 
 class Scores:
-    """One member's table of scores. It stays empty unless the swarm learns from all members' data."""
+    """One member's table of scores. It stays empty unless the swarm learns from all members' data.
+
+    has_finished_before: the best weights are at least as good as a finished result, so even the weights with
+        which the run ends must beat them.
+    """
+
+    has_finished_before = False
 
     def __init__(self, me: PeerId, reports: ReportStore, membership: Membership, *, is_text: bool) -> None:
         self._me = me
@@ -311,6 +317,8 @@ class Scores:
         if self._is_classifier and new.keys() != old.keys():
             return (found.accuracy or 0.0) > (best.accuracy or 0.0)
         if is_result and old.keys() <= new.keys():
+            if self.has_finished_before:
+                return coordination_figures.beats(found, best, is_text=self._is_text)
             return not coordination_figures.has_declined(found, best, is_text=self._is_text)
         return found.loss < best.loss
 

@@ -13,6 +13,7 @@
     company.py   who chooses, who is waited for, and whose result may be taken
     weight_evaluator.py    downloads and evaluates the candidates
     record.py    follows the best weights during the run
+    lengthening.py  keeps a finished result when the goal changes
     verdicts.py  scores the partners' best weights during the run
 
 One member, the *chooser*, picks the result from the members' *candidates*, and the others take it. All that

@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.decline import CLEARLY, is_clearly_worse, is_ruined, raised
-from p2ptrain.coordination.figures import is_better, is_spoilt
+from p2ptrain.coordination.figures import Figure, is_better, is_spoilt
 from p2ptrain.coordination.result import Best
 from p2ptrain.node.early_stopping import TOLERANCE
 from p2ptrain.node.ending.company import stands_on_history
+from p2ptrain.node.ending.record import falls_short
 from p2ptrain.node.ending.settling import Choice, SettlingEnding, Step
 from p2ptrain.node.ending.weight_evaluator import UNUSABLE
 from p2ptrain.protocol.effects import Effect
@@ -23,6 +24,8 @@ RIVALS_MAX = 4
 RIVAL_SHARE = CLEARLY / 2
 """Another member's weights replace the chooser's if their loss is lower by this share. That is half of what
 would make their author refuse the result."""
+
+NOT_BEATEN = "the longer run has ended no better than the finished one; the result is the best weights"
 
 
 def risen(what: str, best: float, last: float) -> str:
@@ -72,6 +75,8 @@ class BestEnding(SettlingEnding):
         The last weights of a history have the work of all, and a member's best may have much less of it.
         """
         manifest = self._ctx.manifest
+        if falls_short(self._ctx, Figure(loss)):
+            return True
         if manifest.has_history and manifest.tokens and manifest.has_comparable_losses:
             return not loss <= raised(best.offer.loss, CLEARLY)
         return is_clearly_worse(loss, best.offer.loss)
@@ -79,10 +84,13 @@ class BestEnding(SettlingEnding):
     def _better_of(self, best: Best) -> Choice:
         scales, blob = self._evaluator, best.offer.blob
         last, found = scales.figures[self._last_ref], scales.figures[blob]
-        if found == UNUSABLE or not is_better(found, last, scales.differences[blob], is_text=self._is_text):
+        is_clear = found != UNUSABLE and is_better(
+            found, last, scales.differences[blob], is_text=self._is_text
+        )
+        if not (is_clear or (falls_short(self._ctx, last) and found.loss < last.loss)):
             return self._last
-        reason = self._finish.reason
-        if last != UNUSABLE and (self._is_text or is_ruined(last.loss, found.loss)):
+        reason = self._finish.reason if is_clear else NOT_BEATEN
+        if is_clear and last != UNUSABLE and (self._is_text or is_ruined(last.loss, found.loss)):
             reason = risen("the loss", found.loss, last.loss)
         candidate = Candidate(replace(best.offer, loss=found.loss), False, best.work)
         return Choice(blob, candidate, reason, self._ctx.me)
@@ -115,7 +123,7 @@ class BestEnding(SettlingEnding):
     def _beats_own(self, loss: float) -> bool:
         """After an early stop, each has its best weights of another moment, and the lowest loss wins."""
         own = self._evaluator.figures[self._own.ref]
-        share = 0.0 if self._has_stopped else RIVAL_SHARE
+        share = 0.0 if self._has_stopped or falls_short(self._ctx, own) else RIVAL_SHARE
         return loss < own.loss if own == UNUSABLE else loss < own.loss - share * abs(own.loss)
 
     # -- the others ------------------------------------------------------------------------------------

@@ -37,14 +37,12 @@ class Parts(NamedTuple):
 class Ending(ABC):
     """Owns the end of one member's run.
 
-    is_prepared: false while the evaluation of `prepare` is under way.
     holds_strategy: whether the strategy must wait.
     is_idle: whether it will never start, so that peers should ask elsewhere.
     has_begun: whether the strategy has ended. The node takes no more steps, and may not have finished.
     reason: why the run has ended, once it has.
     """
 
-    is_prepared = True
     holds_strategy = False
     is_idle = False
     has_begun = False
@@ -56,12 +54,17 @@ class Ending(ABC):
         """Return what must be measured before anything else happens."""
         return []
 
+    @property
+    def is_prepared(self) -> bool:
+        """False while the effects of `prepare` are under way."""
+        return True
+
     @abstractmethod
     def begin(self, ready: TrainerReady) -> None:
         """Start with a new trainer, whose checkpoint has been recalled."""
 
     def on_trainer_lost(self) -> None:
-        self.is_prepared = True
+        return
 
     # -- during the run --------------------------------------------------------------------------------
 

@@ -70,6 +70,7 @@ class LastEnding(Ending):
         is_open = not self._result_is_best and ctx.result.kept is None
         before = ctx.result
         ctx.result = Result(best, None, False, is_open, before.later_loss, None, data, unseen=before.unseen)
+        self._change(to_beat=before.to_beat if best else None)
 
     @property
     def _result_is_best(self) -> bool:

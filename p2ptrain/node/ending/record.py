@@ -8,7 +8,7 @@ import math
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.figures import Figure, has_declined
+from p2ptrain.coordination.figures import Figure, beats, has_declined
 from p2ptrain.coordination.result import OTHER_DATA, Best
 from p2ptrain.node.ending.last import figure_of, work_in
 from p2ptrain.protocol.inputs import Evaluated, TrainerReady
@@ -23,6 +23,12 @@ def has_new_data(ctx: Context, ready: TrainerReady) -> bool:
     """Return whether the member's files have changed since the record's figures were measured."""
     data = ctx.result.data
     return data == OTHER_DATA or (bool(ready.own_data) and data not in ("", ready.own_data))
+
+
+def falls_short(ctx: Context, figure: Figure) -> bool:
+    """Return whether the run has been lengthened, and these weights do not beat its earlier result."""
+    to_beat = ctx.result.to_beat
+    return to_beat is not None and not beats(figure, to_beat, is_text=ctx.manifest.task == "text")
 
 
 class BestWeights:
@@ -69,6 +75,8 @@ class BestWeights:
         elif is_measured_now:  # a GPU can give the same weights a slightly different loss
             best = replace(best, offer=offer)
         later = Figure(report.loss, report.accuracy)
-        is_open = not (is_result or has_declined(later, best.figure, is_text=ctx.manifest.task == "text"))
+        is_text = ctx.manifest.task == "text"
+        has_fallen_short = falls_short(ctx, later) and best.offer.loss <= later.loss
+        is_open = not (is_result or has_fallen_short or has_declined(later, best.figure, is_text=is_text))
         later_loss = None if is_open or is_measured_now else report.loss
         ctx.result = replace(ctx.result, best=best, may_be_outdated=is_open, later_loss=later_loss)

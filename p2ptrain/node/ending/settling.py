@@ -13,6 +13,7 @@ from p2ptrain.coordination.result import Best, Last, Settled, goal_digest
 from p2ptrain.node.ending.company import AGREEING_S, NOBODY, Company, name_of
 from p2ptrain.node.ending.contract import Parts
 from p2ptrain.node.ending.last import LastEnding, work_in
+from p2ptrain.node.ending.lengthening import Lengthening
 from p2ptrain.node.ending.record import BestWeights, has_new_data
 from p2ptrain.node.ending.weight_evaluator import TAG, UNUSABLE, WeightEvaluator
 from p2ptrain.node.lifecycle import State
@@ -57,6 +58,8 @@ class SettlingEnding(LastEnding):
         super().__init__(parts)
         self._best = BestWeights(parts.ctx)
         self._evaluator = WeightEvaluator(parts, self.go_on)
+        self._lengthening = Lengthening(parts)
+        self._measures_new_data = False
         self._requests.expect(NEW_DATA_TAG, self._on_new_data)
         self._requests.expect(ADOPT_TAG, lambda _: [])
         self._began_at: Seconds = 0.0
@@ -96,17 +99,21 @@ class SettlingEnding(LastEnding):
     # -- a trainer starts ------------------------------------------------------------------------------
 
     def prepare(self, ready: TrainerReady) -> list[Effect]:
-        """Measure the best weights again if the member's files have changed."""
+        """Measure the best weights again if the member's files have changed, or keep a finished result."""
         best = self._ctx.held(self._ctx.result.offer)
         if best is None or not has_new_data(self._ctx, ready):
-            return []
-        self.is_prepared = False
+            return [] if self._ctx.manifest.best_by else self._lengthening.prepare(ready)
+        self._measures_new_data = True
         return [Evaluate(NEW_DATA_TAG, (best.blob,))]
 
+    @property
+    def is_prepared(self) -> bool:
+        return not (self._measures_new_data or self._lengthening.is_busy)
+
     def _on_new_data(self, event: Evaluated | LearnFailed) -> list[Effect]:
-        if not self.is_prepared and isinstance(event, Evaluated):
+        if self._measures_new_data and isinstance(event, Evaluated):
             self._best.on_new_data(event)
-        self.is_prepared = True
+        self._measures_new_data = False
         return []
 
     def begin(self, ready: TrainerReady) -> None:
@@ -114,10 +121,12 @@ class SettlingEnding(LastEnding):
         ctx = self._ctx
         self._began_at = ctx.now
         settled = ctx.result.settled
-        if settled is None or has_new_data(ctx, ready) or not self._holds(settled, ready):
+        is_new = has_new_data(ctx, ready)
+        if settled is None or is_new or not self._holds(settled, ready):
             self.holds_strategy = self.is_idle = False
             self._blobs.pin_for_result([])
-            return super().begin(ready)
+            super().begin(ready)
+            return self._lengthening.keep(has_new_data=is_new)
         self._clear(Finish(settled.reason, settled.is_alone))
         self._recall_scores()
         self._pin()
@@ -144,7 +153,7 @@ class SettlingEnding(LastEnding):
         return offer.blob if offer else OWN
 
     def on_trainer_lost(self) -> None:
-        super().on_trainer_lost()
+        self._measures_new_data = self._lengthening.is_busy = False
         self._evaluator.clear()
         self.has_begun &= self._ctx.result.is_final
 

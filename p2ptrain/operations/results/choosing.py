@@ -124,7 +124,9 @@ def _load(model: TrainedModel, folder: SwarmFolder, *, compares: bool) -> str:
     if best is None or model.is_personal or is_last or (is_unscored and not compares and result.read(folder)):
         return LAST
     try:
-        return _compare(model, folder, best) if is_unscored else _take_best(model, folder, record, best)
+        return (
+            _compare(model, folder, record, best) if is_unscored else _take_best(model, folder, record, best)
+        )
     except P2PTrainError as error:
         load_last(model, folder)
         if (newer := _record(folder, model).best) and newer.offer != best.offer:  # a daemon has replaced them
@@ -171,8 +173,11 @@ def _take_best(model: TrainedModel, folder: SwarmFolder, record: Result, best: B
     return scores.result(replace(view, step=None), is_text=is_text, best_by=best_by)
 
 
-def _compare(model: TrainedModel, folder: SwarmFolder, best: Best) -> str:
-    """Keep the checkpoint's weights, unless the best ones are measured as clearly better."""
+def _compare(model: TrainedModel, folder: SwarmFolder, record: Result, best: Best) -> str:
+    """Keep the checkpoint's weights, unless the best ones are measured as clearly better.
+
+    After a run has been lengthened, any lead counts, since the checkpoint must beat the earlier result.
+    """
     from p2ptrain.trainer.weights.evaluate import difference_error
 
     with waiting("comparing the last weights with the best"):
@@ -180,7 +185,11 @@ def _compare(model: TrainedModel, folder: SwarmFolder, best: Best) -> str:
         _load_file(model, folder.blobs / best.offer.blob)
         found = model.score("validation", is_brief=True)[0]
     error = difference_error(last, found)
-    if not figures.is_better(_figure(found), _figure(last), error, is_text=model.task.text is not None):
+    is_text = model.task.text is not None
+    falls_short = record.to_beat is not None and not figures.beats(
+        _figure(last), _figure(found), is_text=is_text
+    )
+    if not (falls_short or figures.is_better(_figure(found), _figure(last), error, is_text=is_text)):
         load_last(model, folder)
         return LAST
     model.step = _step_of(folder, replace(best, offer=replace(best.offer, loss=found.loss)), model)
@@ -291,6 +300,8 @@ def _consider(model: TrainedModel, folder: SwarmFolder, offered: Fetched) -> str
             found = _figure(model.score("validation", is_brief=True)[0])
         if not manifest.learns_from_all:
             is_worse = math.isfinite(own.loss) and figures.has_declined(found, own, is_text=is_text)
+            if record.to_beat is not None and not offered.held.standing.is_final:
+                is_worse |= figures.beats(own, found, is_text=is_text)
         else:  # others' data raises the loss here, and most of all that of weights which were trained alone
             is_common = record.best is not None and len(record.best.estimates) > 1
             is_worse = is_common and figures.is_spoilt(found, own, is_text=is_text)
