@@ -8,6 +8,7 @@ import subprocess
 import sys
 import xml.etree.ElementTree as ET
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -29,6 +30,8 @@ RECORDS = """#!/bin/sh
 echo "$(basename $0) $*" >> "$CALLS"
 case "$*" in *is-active* | *reset-failed*) exit 3 ;; esac
 """
+
+RESTART = ["daemon-reload", "saved", "stop", "start"]
 
 LAUNCHCTL = """#!/bin/sh
 echo $1 >> "$CALLS"
@@ -161,6 +164,19 @@ def test_commands_show_what_they_would_write_and_say_what_is_missing(user: Path)
     assert missing.code == 1
     assert "service install" in missing.err
     assert p2ptrain("--home", home, "service", "uninstall").code == 0
+
+
+@only_linux_has("systemd")
+@pytest.mark.parametrize(("started_by", "is_restarted"), [("systemd", True), ("terminal", False)])
+def test_installing_again_restarts_only_the_service(user, monkeypatch, started_by, is_restarted) -> None:
+    commands = "p2ptrain.cli.commands.service"
+    monkeypatch.setattr(f"{commands}.daemon_status", lambda _: SimpleNamespace(started_by=started_by, pid=7))
+    monkeypatch.setattr(f"{commands}.stop_daemon", lambda: systemd.command("systemctl", "saved"))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert p2ptrain("--home", user / "node", "service", "install").code == 0
+    assert "CUDA_VISIBLE_DEVICES=1" in next((user / "user").rglob("*.service")).read_text()
+    verbs = [word for line in calls(user) for word in line.split() if word in RESTART]
+    assert verbs == (RESTART if is_restarted else RESTART[:1])
 
 
 @windows_lacks("a shell that closes files")

@@ -24,7 +24,7 @@ def service() -> None:
 @click.option("--no-linger", is_flag=True, help="On Linux, run only while you are logged in.")
 @pass_home
 def install(home: Home, no_linger: bool) -> None:
-    """Install the service and start it. No administrator rights are needed."""
+    """Install the service and start it, or restart it with new variables. It needs no administrator."""
     system = _definition(home)
     home.prepare()
     _take_over_waiting(home)
@@ -33,7 +33,11 @@ def install(home: Home, no_linger: bool) -> None:
     say(f"installed: {note}")
     if running is None:
         _wait_for_daemon(home, system)
-    elif running.started_by != system.name:
+    elif running.started_by == system.name:  # it would keep the old definition
+        _stop_service(home, system)
+        system.start()
+        _wait_for_daemon(home, system)
+    else:
         say(
             f"a daemon is already running (pid {running.pid}); "
             "`p2ptrain stop && p2ptrain service start` hands it over to the service"
