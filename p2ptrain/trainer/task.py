@@ -266,24 +266,34 @@ def find(reference: str, manifest_format: int = 2) -> Task:
         ManifestError: it does not exist or cannot be imported.
     """
     check_known(reference)
+    if is_built_in(reference):
+        found = _import(reference, manifest_format)
+    else:
+        with user_code(f"the task `{reference}` cannot be loaded", "correct that line"):
+            found = _import(reference, manifest_format)
+    if not isinstance(found, Task):
+        raise ManifestError(f"`{reference}` is a {type(found).__name__}, not a task")
+    return found
+
+
+def _import(reference: str, manifest_format: int) -> object:
     try:
         if ":" in reference:
-            found = pkgutil.resolve_name(reference)
-        elif is_built_in(reference):
-            module = importlib.import_module(f"p2ptrain.tasks.{reference}")
-            if hasattr(module, "__path__"):
-                module = importlib.import_module(f"{module.__name__}.task")
-            found = getattr(module, f"task_of_format_{manifest_format}", module.task)
-        else:
-            found = _installed()[reference].load()
+            return pkgutil.resolve_name(reference)
+        if not is_built_in(reference):
+            return _installed()[reference].load()
+        module = importlib.import_module(f"p2ptrain.tasks.{reference}")
+        if hasattr(module, "__path__"):
+            module = importlib.import_module(f"{module.__name__}.task")
+        return getattr(module, f"task_of_format_{manifest_format}", module.task)
     except (ImportError, AttributeError, ValueError) as error:
+        is_in_module = any(one.name == "<module>" for one in traceback.extract_tb(error.__traceback__))
+        if is_in_module and not isinstance(error, ImportError):
+            raise
         raise MissingTaskError(
             f"the task `{reference}` cannot be loaded: {error}",
             "install its package, or run this in the folder that contains its module",
         ) from error
-    if not isinstance(found, Task):
-        raise ManifestError(f"`{reference}` is a {type(found).__name__}, not a task")
-    return found
 
 
 def refuse_attached(reference: str) -> None:

@@ -22,6 +22,7 @@ from p2ptrain.cli.common import streams, subject
 from p2ptrain.control.api import SCHEMA
 from p2ptrain.display import brevity
 from p2ptrain.operations.frontend import LINE_CHARS_MAX
+from p2ptrain.operations.tasks.loading import as_users_mistake
 from p2ptrain.protocol.errors import (
     ConfigError,
     InviteError,
@@ -269,6 +270,8 @@ def report_error(error: BaseException) -> int:
             return report_error(full_disk.located(error, streams.named_home()))
         case OSError() if error.errno in FORBIDDEN:
             print_error(f"access denied{_where(error)}: {error.strerror}", "use --home for another folder")
+        case _ if mistake := as_users_mistake(error):
+            return report_error(mistake)
         case _:
             cause = traceback.format_exception_only(error)[-1].strip()
             print_error(f"{INTERNAL_ERROR}: {cause}", f"please report this bug with {_save_traceback(error)}")

@@ -3,17 +3,42 @@
 import importlib.util
 import os
 import sys
+import traceback
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2ptrain.operations.frontend import waiting, warn
+from p2ptrain.protocol.errors import ManifestError
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
 
 
+_named: set[str] = set()
+"""The tasks and strategies that this process was asked for."""
+
+
+def as_users_mistake(error: BaseException) -> ManifestError | None:
+    """Word an unexpected error, if it has come from a task or a strategy that is not part of p2ptrain."""
+    if not _named:
+        return None
+    from p2ptrain.trainer.task import module_of
+
+    packages = {"p2ptrain", *(module_of(one).partition(".")[0] for one in _named)}
+    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package == "p2ptrain":
+            break
+        if package in packages:
+            cause = "".join(traceback.format_exception_only(error)).strip().splitlines()[0]
+            place = f"{Path(frame.f_code.co_filename).name}, line {line}"
+            return ManifestError(f"`{package}` fails: {cause} ({place})", "correct that line")
+    return None
+
+
 def allow_local_import(reference: str) -> None:
     """Make `package.module:attribute` importable from the working directory, as `python -m` does."""
+    _named.add(reference)
     if ":" in reference and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
 
