@@ -196,6 +196,7 @@ class Environment(Struct, frozen=True):
     place: the folder or `git+` URL that p2ptrain came from; empty if that is unknown or gone.
     versions: the installed torch, torchvision and libraries of `EXTRAS`.
     options: what `uv tool install` must be told again, since it removes whatever it is not told.
+    libraries: those that an update upgrades.
     """
 
     installer: Installer
@@ -204,6 +205,7 @@ class Environment(Struct, frozen=True):
     place: str = ""
     versions: dict[str, str] = {}
     options: tuple[str, ...] = ()
+    libraries: tuple[str, ...] = ()
 
     @property
     def extras(self) -> list[str]:
@@ -242,16 +244,21 @@ class Environment(Struct, frozen=True):
         return [*self.pip, *self._keep_torch(), "torch"]  # here Triton is among torch's own requirements
 
     def update(self) -> list[list[str]]:
-        """Return the commands that install p2ptrain again from `place`, with any new dependencies."""
+        """Return the commands that install p2ptrain again from `place`, and upgrade its libraries.
+
+        Torch stays unless p2ptrain needs a newer one, since that may not support this GPU or its driver.
+        """
+        upgrades = [f"--upgrade-package={one}" for one in self.libraries]
         if self.installer == "uv tool":
-            return [self._uv_tool(self.backend, NAME)]
+            *start, what = self._uv_tool(self.backend, NAME)
+            return [[*start, *upgrades, what]]
         what = _requirement(self.place, self.extras)
         if self.installer == "uv pip":
-            return [[*self.pip, "--reinstall-package", NAME, *self._keep_torch(), what]]
+            return [[*self.pip, "--reinstall-package", NAME, *upgrades, *self._keep_torch(), what]]
         is_git = self.place.startswith("git+")
         # pip takes a new commit with the same version number for installed already.
         forced = [[*self.pip, "--force-reinstall", "--no-deps", self.place]] if is_git else []
-        return [*forced, [*self.pip, *self._keep_torch(), what]]
+        return [*forced, [*self.pip, "--upgrade", *self.libraries, *self._keep_torch(), what]]
 
     def replace_torch(self, backend: str, index: str) -> list[str]:
         """Return the command that installs another torch: `backend` for uv, which has `auto`, or `index`."""
@@ -315,7 +322,9 @@ def environment(
     editable = ["--editable"] if record.get("dir_info", {}).get("editable") else []
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     options = ("--python", python, *_added_with(prefix), *editable)
-    return Environment(installer_of(prefix), sys.executable, prefix.name, place, versions, options)
+    return Environment(
+        installer_of(prefix), sys.executable, prefix.name, place, versions, options, _libraries_in(path)
+    )
 
 
 def extra_hint(extra: str) -> str:
@@ -345,6 +354,19 @@ def _libraries_of(extra: str) -> list[str]:
         marked = (one.partition(";") for one in metadata.requires(NAME) or ())
         found = [what.strip() for what, _, marker in marked if re.search(f"extra *== *.{extra}.$", marker)]
     return found or [EXTRAS[extra]]
+
+
+def _libraries_in(path: list[str]) -> tuple[str, ...]:
+    """Return the installed libraries that p2ptrain names for users, but none that is built for one torch."""
+    found = []
+    own = next(iter(metadata.distributions(name=NAME, path=path)), None)
+    for requirement in (own.requires if own else None) or ():
+        name = re.split(r"[^\w.-]", requirement)[0]
+        extra = re.search(r"extra *== *.([\w-]+)", requirement)
+        is_wanted = (not extra or extra[1] in EXTRAS) and not name.startswith(("torch", "triton", NAME))
+        if is_wanted and any(metadata.distributions(name=name, path=path)):
+            found.append(name)
+    return tuple(dict.fromkeys(found))
 
 
 def _added_with(prefix: Path) -> list[str]:

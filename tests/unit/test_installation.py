@@ -208,3 +208,18 @@ def test_every_line_for_uv_names_the_projects_python():
     lines = [*re.findall(r"uv tool install [^`\n]*", pages), *map(install_command, installation.SYSTEMS)]
     assert [line for line in lines if f"--python {python} " not in line] == []
     assert install_command("windows") in pages
+
+
+@pytest.mark.parametrize("installer", ["uv tool", "uv pip", "pipx", "pip"])
+def test_an_update_upgrades_the_installed_libraries_but_not_torch(tmp_path: Path, installer):
+    needs = "pillow>=1", "torch>=2", "absent", "timm; extra == 'models'", "pytest; extra == 'test'"
+    for name in ("p2ptrain", "pillow", "torch", "timm", "pytest"):
+        (info := tmp_path / f"{name}-1.dist-info").mkdir()
+        lines = [f"Name: {name}", "Version: 1", *(f"Requires-Dist: {one}" for one in needs)]
+        (info / "METADATA").write_text("\n".join(lines))
+    found = replace(environment(tmp_path, {}, tmp_path), installer=installer, place="clone")
+    words = " ".join(found.update()[-1])
+    wanted = (
+        "--upgrade-package=pillow --upgrade-package=timm" if "uv" in installer else "--upgrade pillow timm"
+    )
+    assert (wanted in words, "torch" in words, "absent" in words, "=pytest" in words) == (True, *[False] * 3)
