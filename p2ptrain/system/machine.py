@@ -62,9 +62,7 @@ def allow_open_files(wanted: int) -> int:
 
 def cores() -> int:
     """Return how many threads can compute at once. With more, a quota stalls them all in turn."""
-    limits = [os.cpu_count() or 1, *_group_cores(), _slurm_cores()]
-    if hasattr(os, "sched_getaffinity"):
-        limits.append(len(os.sched_getaffinity(0)))
+    limits = [os.process_cpu_count() or 1, *_group_cores(), _slurm_cores()]
     return max(1, math.floor(min(one for one in limits if one)))
 
 

@@ -85,7 +85,7 @@ def test_a_service_trains_beside_an_idle_card_and_says_so(home, monkeypatch, tmp
 @pytest.mark.parametrize(
     ("installer", "capability", "remedy"),
     [
-        ("pipx", "8.6", "pipx runpip p2ptrain install .*/cu130"),
+        ("pipx", "8.6", "pipx runpip p2ptrain install .*/cu132"),
         ("pipx", "6.1", "pipx runpip p2ptrain install .*/cu126"),
         ("uv tool", "8.6", "uv tool install .*--torch-backend auto"),
         ("uv tool", "6.1", "uv tool install .*--torch-backend cu126"),

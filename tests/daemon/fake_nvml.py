@@ -45,6 +45,9 @@ class Driver:
     def nvmldevicegettemperature(self, _: str, sensor: int) -> int:
         return 61
 
+    def nvmldevicegettemperaturev(self, _: str, sensor: int) -> int:
+        raise self.NVMLError(13)  # the function is not found
+
     def nvmldevicegetcomputerunningprocesses(self, _: str) -> list[Any]:
         return [SimpleNamespace(pid=pid) for pid in self.computing]
 

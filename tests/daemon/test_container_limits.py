@@ -21,10 +21,9 @@ Enter = Callable[[str, dict[str, object]], None]
 
 @pytest.fixture
 def enter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Enter:
-    """Put this process into control groups, on a host with 64 cores and 200 of 256 GB available."""
+    """Put this process into control groups, on a host with 48 cores for it and 200 of 256 GB available."""
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=256 * GB, available=200 * GB))
-    monkeypatch.setattr(os, "cpu_count", lambda: 64)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(48), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 48)
     monkeypatch.setattr(machine, "GROUPS", tmp_path)
     monkeypatch.setattr(machine, "OWN_GROUPS", tmp_path / "own")
     for name in [one for one in os.environ if one.startswith("SLURM_")]:

@@ -80,14 +80,14 @@ def test_working_full_and_broken_gpus() -> None:
 def test_the_reinstall_command_names_the_interpreter_and_suits_the_driver() -> None:
     hint = graphics.reinstall("/y/python", cards=GraphicsCards(True, False, "590.1", "13.1"))
     assert "`/y/python -m pip install " in hint
-    assert "whl/cu130 torch" in hint
+    assert "whl/cu132 torch" in hint
 
 
 def test_uv_chooses_the_build_only_while_the_driver_works(monkeypatch: pytest.MonkeyPatch) -> None:
     tool = Environment("uv tool", "", place="clone", versions={"torch": "2.13.0+cu130"})
     monkeypatch.setattr(graphics, "environment", lambda: tool)
     assert "--torch-backend auto" in graphics.reinstall(cards=GraphicsCards(True, False, "590.1", "13.1"))
-    assert "--torch-backend cu130" in graphics.reinstall(cards=GraphicsCards(nvidia=True))
+    assert "--torch-backend cu132" in graphics.reinstall(cards=GraphicsCards(nvidia=True))
 
 
 @windows_lacks("shell scripts, of which one plays nvidia-smi")
@@ -116,7 +116,12 @@ def test_a_driver_is_asked_for_only_if_torch_supports_the_card(monkeypatch, tmp_
     assert graphics.gpu(graphics.find_cards(tmp_path, tmp_path / "kfd"), CUDA).state == state
 
 
-KERNELS = {"cu126": ((5, 0), (9, 9)), "cu128": ((7, 5), (12, 9)), "cu130": ((7, 5), (12, 9))}
+KERNELS = {
+    "cu126": ((5, 0), (9, 9)),
+    "cu128": ((7, 5), (12, 9)),
+    "cu130": ((7, 5), (12, 9)),
+    "cu132": ((7, 5), (12, 9)),
+}
 """From `PYTORCH_RELEASES_CODE_CC` in torch/cuda/__init__.py."""
 
 
@@ -124,7 +129,7 @@ def probed(build: str, driver: int, capability: tuple[int, int]) -> ProbeResult:
     if build == "cpu":
         return WITHOUT
     found = ProbeResult(ProbeStage.DATA, f"2.14.1+{build}", f"{build[2:4]}.{build[4]}", chosen=CPU)
-    if driver < (580 if build == "cu130" else 525):
+    if driver < (580 if build >= "cu130" else 525):
         return found
     works = KERNELS[build][0] <= capability <= KERNELS[build][1]
     card = GpuInfo("GeForce", trouble="" if works else "no kernel image", capability=capability)
@@ -144,7 +149,7 @@ def test_following_the_advice_once_makes_any_supported_card_work(monkeypatch, in
         first = repair.partition("; or ")[0]
         driver = 616 if "update the driver" in first else driver
         if named := re.search(r"(?:--torch-backend |whl/)(\w+)", first):
-            chosen = named[1].replace("auto", "cu130" if driver >= 580 else "cu126")
+            chosen = named[1].replace("auto", "cu132" if driver >= 580 else "cu126")
             assert chosen != build, repair
             build = chosen
         assert probed(build, driver, capability).chosen == "GeForce", (cards, installed, repair)

@@ -331,6 +331,17 @@ def test_the_busiest_other_gpu_program_is_found(
     assert (gpu.busy, gpu.temperature_c, gpu.power_w, gpu.memory_total) == (0.74, 61.0, None, 12 * 10**9)
 
 
+def test_the_temperature_is_known_to_a_driver_that_has_only_the_newer_call() -> None:
+    class Newest(Driver):
+        def nvmldevicegettemperaturev(self, _: str, sensor: int) -> int:
+            return 70
+
+        def nvmldevicegettemperature(self, _: str, sensor: int) -> int:
+            raise self.NVMLError(13)
+
+    assert Nvidia(Newest(), PROGRAMS.get).read(CARD, 7, 0.0).temperature_c == 70.0
+
+
 def test_a_game_is_still_detected_after_the_trainer_is_unloaded() -> None:
     driver = Driver([(8, 45)], computing=[8])
     nvidia = Nvidia(driver, PROGRAMS.get)

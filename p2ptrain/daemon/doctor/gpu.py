@@ -46,8 +46,11 @@ MAXWELL_PCI_ID = 0x1340
 FIRST_DRIVERS = {13: 580, 12: 525, 11: 450}
 """The driver that each major version of CUDA needs, whatever its minor one (CUDA's release notes)."""
 
-CUDA_12, CUDA_13, ROCM = "cu126", "cu130", "rocm7.2"
+CUDA_12, CUDA_13, ROCM = "cu126", "cu132", "rocm7.2"
 """Builds on PyTorch's index."""
+
+WITHDRAWN = "cu130"
+"""This build ends at torch 2.14, because its compiler can miscompile kernels without an error."""
 
 _WSL = Path("/usr/lib/wsl/lib/nvidia-smi")
 
@@ -179,7 +182,8 @@ def reinstall(python: str = sys.executable, backend: str = "auto", cards: Graphi
     """Say how the installer in use gets the torch build that suits `cards`, by default this computer's."""
     cards = cards or find_cards()
     found = replace(environment(), python=re.sub(r"pythonw\.exe$", "python.exe", python))
-    index = (_build_for(cards) or found.backend) if backend == "auto" else backend
+    installed = CUDA_13 if found.backend == WITHDRAWN else found.backend
+    index = (_build_for(cards) or installed) if backend == "auto" else backend
     # uv's `auto` goes by NVIDIA's driver and not by the GPU, and finds AMD's only through ROCm's own tools.
     if not cards.driver or _is_before_turing(cards):
         backend = index

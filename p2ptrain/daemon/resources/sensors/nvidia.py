@@ -70,9 +70,7 @@ class Nvidia:
             busy=None if busy is None else busy / 100,
             memory_used=None if memory is None else int(memory.used),
             memory_total=None if memory is None else int(memory.total),
-            temperature_c=_query(
-                nvml, lambda: float(nvml.nvmlDeviceGetTemperature(device, nvml.NVML_TEMPERATURE_GPU))
-            ),
+            temperature_c=_temperature(nvml, device),
             power_w=None if power is None else power / 1000,
             other=other,
             other_busy=other_busy,
@@ -157,6 +155,14 @@ def _samples(nvml: Any, device: Any, since: int) -> list[Any] | None:
         except nvml.NVMLError as error:
             if error.value in (nvml.NVML_SUCCESS, nvml.NVML_ERROR_NOT_FOUND):  # an empty result
                 return []
+    return None
+
+
+def _temperature(nvml: Any, device: Any) -> float | None:
+    """Older drivers lack the first call, and CUDA 14 removes the second (`pynvml.py`)."""
+    for name in ("nvmlDeviceGetTemperatureV", "nvmlDeviceGetTemperature"):
+        with contextlib.suppress(nvml.NVMLError, AttributeError):
+            return float(getattr(nvml, name)(device, nvml.NVML_TEMPERATURE_GPU))
     return None
 
 
