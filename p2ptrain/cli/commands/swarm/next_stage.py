@@ -22,7 +22,6 @@ from p2ptrain.cli.common.options import (
 from p2ptrain.cli.common.output import say, warn
 from p2ptrain.cli.common.starting.background import start_detached
 from p2ptrain.home.home import Home
-from p2ptrain.home.stages import has_entered
 from p2ptrain.operations.home import daemon_status, find_swarm
 from p2ptrain.operations.stopping import refuse_to_switch
 from p2ptrain.operations.swarms.pinning import is_own
@@ -110,6 +109,7 @@ def _next_experiment(
     called: str | None,
     wait: bool,
 ) -> None:
+    from p2ptrain.home.stages import has_entered
     from p2ptrain.operations.swarms import experiments, naming
 
     folder.need_root()
