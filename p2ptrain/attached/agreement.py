@@ -6,7 +6,7 @@ states the hash of what it ends with, and takes the best stated result that does
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
@@ -75,7 +75,7 @@ class Agreement:
 
     def __init__(self, model: FinalModel, setup: Setup, send: Callable[[Struct], None]) -> None:
         self._model, self._send, self.own = model, send, Statement()
-        self._store, self._mark = (
+        self.store, self._mark = (
             SwarmFileStore(Path(setup.file_folder)),
             Path(setup.checkpoint_folder, "agreed"),
         )
@@ -92,6 +92,16 @@ class Agreement:
     def is_unchanged(self) -> bool:
         return packing.reference(self._model.tensors()) == self.own.result
 
+    def offer(self, parts: Iterable[memoryview]) -> str:
+        """Store a file for the partners until `clean_up`, and return its reference. Raises OSError."""
+        self._files.add(reference := self.store.put(parts))
+        return reference
+
+    def borrow(self, reference: str) -> Path:
+        """Return where a partner's file arrives, and stays until `clean_up`."""
+        self._files.add(reference)
+        return self.store.path(reference)
+
     def propose(self) -> None:
         """Offer the local weights, unless they are on offer already. Raises OSError."""
         if self.is_unchanged:
@@ -99,7 +109,7 @@ class Agreement:
         loss, error = self._model.evaluate()
         is_finite = math.isfinite(loss + error)
         self._limit = claim_limit(loss, TOLERANCE, error) if is_finite else math.inf
-        self._files.add(result := self._store.put(map(raw_bytes, self._model.tensors())))
+        result = self.offer(map(raw_bytes, self._model.tensors()))
         was_agreed = self._mark.exists() and self._mark.read_text("ascii", "replace") == result
         self.state(result=result, loss=max(-1e9, min(loss, 1e9)) if is_finite else 1e9, was_agreed=was_agreed)
 
@@ -127,7 +137,7 @@ class Agreement:
         """The checkpoint has the result too."""
         for reference in self._files - self._pinned:
             with suppress(OSError):
-                self._store.path(reference).unlink()
+                self.store.path(reference).unlink()
 
     def _is_settled(self, partner: Partner) -> bool:
         theirs = partner.statement
@@ -139,10 +149,10 @@ class Agreement:
         if reference not in self._downloads:
             if not 0 <= size - self._model.tensors()[0].nbytes <= self._model.growth_bytes:
                 return self._refuse(reference, "has trained other layers")
-            self._downloads[reference] = stall_detector(self._store)
-            self._files.add(reference)
+            self._downloads[reference] = stall_detector(self.store)
+            self.borrow(reference)
             self._send(FileRequest(blob, size, "the final weights"))
-        if not self._store.path(reference).exists():
+        if not self.store.path(reference).exists():
             has_stalled = self._downloads[reference]()
             self.state(pulse=int(time.monotonic() / PULSE_S))
             return self._refuse(reference, "does not send its result") if has_stalled else None
@@ -150,13 +160,13 @@ class Agreement:
             self._load_checked(reference)
         except WeightsError as error:
             if self.own.result:
-                self._model.load(self._store.path(self.own.result), is_own=True)
+                self._model.load(self.store.path(self.own.result), is_own=True)
             return self._refuse(reference, error.message)
         return self.state(result=reference, loss=offer.loss, was_agreed=offer.was_agreed)
 
     def _load_checked(self, reference: str) -> None:
         try:
-            self._model.load(self._store.path(reference))
+            self._model.load(self.store.path(reference))
         except WeightsError as error:
             raise WeightsError(f"has a result that cannot be used: {error.message}") from None
         if not torch.isfinite((tensors := self._model.tensors())[0]).all():

@@ -131,7 +131,7 @@ class Link:
     def on_step(self, samples: int) -> None:
         self.trainer.step += 1
         self.trainer.samples += samples
-        self.trainer.check_frozen()
+        self.loop.vector.extras.note_thawed(self.loop.vector.frozen)
         self.trainer.resume_schedules()  # a gradient scaler may have skipped the optimiser's step
         if self._steps_left:
             self.trainer.shift()

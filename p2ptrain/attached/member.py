@@ -20,6 +20,7 @@ import torch
 
 from p2ptrain.attached import batches
 from p2ptrain.attached.agreement import ALONE, COLLECT, Agreement
+from p2ptrain.attached.final_mean import FinalMean
 from p2ptrain.attached.link import Link
 from p2ptrain.attached.ranks import Ranks
 from p2ptrain.control.api import Status
@@ -65,6 +66,11 @@ class Attached:
             bool(link.info.setup.slot or (link.resumes and self.steps)),
         )
         self._agreement = Agreement(link, link.info.setup, link.send)
+        self._agreement.state(has_script=True)
+        has_rounds = link.info.strategy == "diloco"
+        self._mean = FinalMean(
+            link.loop.vector, self._agreement, link.evaluate, link.send, with_statistics=has_rounds
+        )
         self._watch = batches.BatchWatch(loop.net, link.loop.vector)
         self._result = link.loop.vector.state(CPU) if self.done and link.resumes else None
         self._stated_at = self._moved_at = self._said_at = 0.0
@@ -241,6 +247,10 @@ class Attached:
         try:
             while not link.news.partners and self._asks(lambda status: _partners(status) > 0):
                 if obstacle := self._wait(deadline):
+                    return obstacle
+            is_new = link.news.partners and self._result is None  # an earlier run's result stays as it is
+            while is_new and not (link.failure or self._mean.advance(link.news.partners)):
+                if (obstacle := self._wait(deadline)) and obstacle != link.failure:
                     return obstacle
             if link.news.partners:
                 self._agreement.propose()

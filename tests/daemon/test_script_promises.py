@@ -139,6 +139,33 @@ def test_a_member_that_diverges_in_its_last_step_takes_its_partners_result(homes
     assert_equal(other.state_dict(), net.state_dict())
 
 
+@pytest.mark.parametrize("is_harmful", [False, True], ids=["a mean", "a harmful mean"])
+def test_under_diloco_scripts_average_their_statistics_and_unfrozen_layers(homes, is_harmful):
+    def member(home, value, **given):
+        net = nn.Sequential(nn.Linear(8, 8).requires_grad_(False), nn.BatchNorm1d(8))
+
+        def evaluate(net):
+            return 1 + is_harmful * (net[1].running_mean - value).abs()
+
+        return net, attach(
+            net, swarm="t", home=home.home, evaluate=evaluate, steps=6, strategy="diloco", **given
+        )
+
+    a, b = homes("a"), homes("b")
+    (net, founder), (other, friend) = member(a, 1.0), member(b, 3.0, invite=a.invite())
+    with founder, friend, ThreadPoolExecutor(1) as pool:
+        until(lambda: all([founder.wait_for(1, 0.1), friend.wait_for(1, 0.1)]), "they do not connect")
+        for model, value in ((net, 1.0), (other, 3.0)):
+            model[0].requires_grad_().weight.data.fill_(value)
+            model[1].running_mean.fill_(value)
+        for _ in range(6):
+            founder.step(), friend.step()
+        agreed = pool.submit(friend.finish, 120)
+        assert {founder.finish(120), agreed.result()} == {not is_harmful}
+    for model, value in zip((net, other), (1.0, 3.0) if is_harmful else (2.0, 2.0), strict=True):
+        assert model[0].weight.unique().tolist() == model[1].running_mean.unique().tolist() == [value]
+
+
 def test_equal_batches_are_noticed_and_a_member_that_left_collects_the_result(homes, caplog, tmp_path):
     a, b = homes("a"), homes("b")
     (net, founder), (other, friend) = attached(a), attached(b, invite=a.invite())

@@ -330,6 +330,25 @@ def test_a_scripts_model_is_whole_after_joining_resuming_and_exporting(tmp_path,
     assert own_checkpoint.final() == founder.final(), "it can still agree with the others"
 
 
+@pytest.mark.parametrize("is_thawed", [True, False], ids=["unfrozen", "a moving average"])
+def test_an_exchange_averages_a_frozen_layer_only_if_the_script_trains_it(tmp_path, is_thawed):
+    def model():
+        return nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 3))
+
+    ours = Script(model(), tmp_path / "ours")
+    theirs = Script(model(), tmp_path / "theirs", ours.swarm)
+    for script, value in ((ours, 1.0), (theirs, 3.0)):
+        script.net[0].requires_grad_(is_thawed).weight.data.fill_(value)
+        script.loop.vector.extras.note_thawed(script.loop.vector.frozen)
+    blob = theirs.engine.perform(Publish("p")).blob
+    ours.blobs.share_from(blob, theirs.blobs)
+    ours.engine.perform(Combine("c", "before", ((1.0, OWN),)))
+    ours.engine.perform(Combine("c", "mix", ((0.75, "before"), (0.25, blob))))
+    ours.net[0].weight.data += 10  # training goes on while the mixture is evaluated
+    ours.engine.perform(Combine("c", OWN, ((1.0, OWN), (1.0, "mix"), (-1.0, "before"))))
+    assert ours.net[0].weight.unique().tolist() == [11.5 if is_thawed else 11.0]
+
+
 def test_a_script_alone_trains_as_without_p2ptrain(tmp_path):
     for seed in SEEDS:
         torch.manual_seed(seed)

@@ -176,7 +176,6 @@ class UserLoopTrainer:
         self._seed, self._warns = seed, loop.start == attach.START_FOUNDER
         restores_start = loop.restart is None and (self._warns or bool(self.vector.frozen))
         self._first = self.vector.state(CPU) if restores_start else None
-        self._has_thawed = False
         warn = partial(logger.warning, "p2ptrain: %s")
         self._schedules = None if loop.optimizer is None else Schedules(loop.optimizer, warn)
         self._lr_scale = 1.0
@@ -252,17 +251,6 @@ class UserLoopTrainer:
                 parameter.copy_(values)
         self.vector.settle()
         return True
-
-    def check_frozen(self) -> None:
-        """Warn once of parameters that the loop has unfrozen. They are extras, which are not averaged."""
-        found = next((name for name, one in self.vector.frozen.items() if one.requires_grad), "")
-        if found and not self._has_thawed:
-            self._has_thawed = True
-            logger.warning(
-                "p2ptrain: `%s` was frozen at `attach`, so each member trains it alone; "
-                "freeze it after `attach` instead",
-                found,
-            )
 
     def resume_schedules(self) -> None:
         """Call this before the optimiser's first step. Later calls do nothing."""

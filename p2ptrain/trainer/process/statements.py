@@ -19,6 +19,8 @@ class Statement(Struct, frozen=True, tag=True):
     was_agreed: whether an earlier run agreed on that result.
     refused: others' results that it will not take.
     pulse: changes while it downloads one.
+    has_script: false for `p2ptrain collect`, which can neither train nor evaluate.
+    apart: a swarm file with what the strategy has not averaged, once the steps are done.
     """
 
     step: Natural = 0
@@ -28,6 +30,8 @@ class Statement(Struct, frozen=True, tag=True):
     was_agreed: bool = False
     refused: Annotated[tuple[Reference, ...], Meta(max_length=REFUSED_MAX)] = ()
     pulse: Natural = 0
+    has_script: bool = False
+    apart: Reference = ""
 
 
 class Partner(Struct, frozen=True):

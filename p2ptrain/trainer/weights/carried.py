@@ -1,11 +1,14 @@
 """Which extras go with the weights in a slot or a blob. See `extras.py`."""
 
+import math
 from collections.abc import Sequence
 from itertools import count
 
+from p2ptrain.protocol.effects import Combine
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot, is_blob
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import BlobStorage
+from p2ptrain.trainer.weights.extras import moved
 from p2ptrain.trainer.weights.plain import Plain
 from p2ptrain.trainer.weights.vector import Vector
 
@@ -43,6 +46,28 @@ class CarriedExtras:
         """Fill a slot with extras that count as older than any other."""
         if self._vector.extras.bytes_max:
             self.slots[slot], self._came[slot] = extras, 0
+
+    def combine(self, effect: Combine) -> None:
+        """Like `mix`, but a mean of whole weights is also one of their thawed layers. Raises WeightsError.
+
+        Weights without such a layer have not trained it, and leave it as it is.
+        """
+        refs, thawed = [ref for _, ref in effect.terms], self._vector.extras.thawed
+        is_mean = effect.rule == "weighted_sum" and math.isclose(sum(share for share, _ in effect.terms), 1)
+        if not (thawed and is_mean and refs[1:]) or effect.ranges:
+            return self.mix(effect.out, refs)
+        terms = [(share, self.of(ref) or {}) for share, ref in effect.terms]
+        self.mix(effect.out, refs)
+        if (found := self.of(effect.out)) is None:
+            return None
+        found = found | {
+            name: moved(found[name], ((share, one[name]) for share, one in terms if name in one))
+            for name in thawed & found.keys()
+        }
+        if effect.out == OWN:
+            return self._vector.extras.load(found)
+        self.slots[effect.out] = found
+        return None
 
     def mix(self, out: Ref, refs: Sequence[Ref]) -> None:
         """Give a slot, or the model, the extras for a combination of these weights."""

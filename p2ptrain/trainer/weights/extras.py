@@ -7,10 +7,10 @@ Nothing says which of them training changes, so they are compared with how they 
    founder's.
 2. Weights are stored and sent with the extras that differ from that beginning, and with no others.
 3. Loading weights takes every other extra back to its beginning, if a copy of that was kept.
-4. Extras are never averaged.
+4. Only frozen parameters that a script has since trained, or *thawed*, are ever averaged.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import safetensors
@@ -47,6 +47,7 @@ class Extras:
     Attributes:
         first: the beginning, as copies or checksums; empty until `begin`.
         unknown: the names of those whose beginning is not known here. They always count as changed.
+        thawed: the names of the frozen parameters that `note_thawed` has found unfrozen.
         bytes_max: the most that may go with a member's weights; 0 if nothing does.
     """
 
@@ -56,6 +57,7 @@ class Extras:
         self._net, self._frozen, self._fixed, self._usual = net, frozen, fixed, usual
         self.first: Plain = {}
         self.unknown: set[str] = set()
+        self.thawed: set[str] = set()
         self.bytes_max = 0
 
     def begin(self, vector_bytes: int) -> None:
@@ -72,6 +74,9 @@ class Extras:
         has_place = any(one is None for module in self._net.modules() for one in _places(module).values())
         if found or self._usual or has_place:
             self.bytes_max = sum(sizes.values()) + GROWTH_BYTES + BLOB_HEADER_BYTES_MAX
+
+    def note_thawed(self, frozen: Mapping[str, Tensor]) -> None:
+        self.thawed.update(name for name, one in frozen.items() if one.requires_grad and name in self._frozen)
 
     def forget(self, names: Collection[str]) -> None:
         self.unknown |= set(names)
@@ -161,6 +166,13 @@ class Extras:
 def kept(first: Plain) -> Plain:
     """Return the part of a beginning that was copied."""
     return {key: one for key, one in first.items() if not key.endswith(CHECKSUM)}
+
+
+def moved(base: Tensor, terms: Iterable[tuple[float, Tensor]]) -> Tensor:
+    """Return the weighted sum in which `base` takes the rest of a weight of 1. Equal values stay exact."""
+    start = base.float()
+    steps = (share * (one.to(start.device, start.dtype) - start) for share, one in terms)
+    return (start + sum(steps, torch.zeros_like(start))).to(base.dtype)
 
 
 def read(data: bytes) -> Plain:
