@@ -172,7 +172,7 @@ class WeightStore:
         """
         self._combine(effect)
         if effect.out != OWN or not effect.ranges:
-            self.extras.mix(effect.out, [ref for _, ref in effect.terms])
+            self.extras.combine(effect)
         if effect.out == OWN:
             self._vector.spread()
 
