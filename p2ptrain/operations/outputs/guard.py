@@ -89,8 +89,9 @@ class Outputs:
 
         All receipts come first, so that a killed command can be repeated.
         """
-        changes = {folder / one.name: [receipts.digest_of(one)] for one in new}
-        for file, digests in (changes | {one: [] for one in outdated}).items():
+        changes: dict[Path, list[bytes]] = {one: [] for one in outdated}
+        changes |= {folder / one.name: [receipts.digest_of(one)] for one in new}
+        for file, digests in changes.items():
             if file.is_file() and file not in self._agreed:
                 digests.append(self._digest(file))
             receipts.keep(file, self._command, self.origin.key, tuple(digests))
