@@ -16,6 +16,7 @@ from tests.daemon.helpers import Home, Outcome, p2ptrain
 from tests.systems import shell_words
 
 SHORTER = {
+    "swarm compare --by dice --tensorboard runs": "swarm compare --by loss --tensorboard runs",
     "start --for 8h --upload 2MB/s": "start --for 1s --upload 2MB/s",
     "simulate toy --peers 1000 --strategy restart --loss 20% --for 60s": "simulate toy --peers 20 "
     "--strategy restart --loss 20% --for 5s",

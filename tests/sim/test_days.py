@@ -165,7 +165,9 @@ def test_a_raised_goal_goes_on_from_the_result():
     run.server.start()
     run.finish()
     assert [host.note_counts["finished"] for host in run.members] == [2, 2]
-    assert 1000 <= books.count(run.model) < sum(host.learner.step for host in run.members) < 1100
+    assert run.shown >= 1000 * STEP_TOKENS
+    # The books follow a few values, and a step that reaches only some of them counts in part.
+    assert 999 < books.count(run.model) < sum(host.learner.step for host in run.members) < 1100
 
 
 def test_a_crowd_catches_up_with_a_running_group_beside_a_slow_server():
