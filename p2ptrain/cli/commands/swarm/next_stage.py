@@ -109,6 +109,7 @@ def _next_experiment(
     called: str | None,
     wait: bool,
 ) -> None:
+    from p2ptrain.home.stages import has_entered
     from p2ptrain.operations.swarms import experiments, naming
 
     folder.need_root()
@@ -120,6 +121,8 @@ def _next_experiment(
         say(f"`{name}` is stage {stage}, and is not begun again")
         if stage < folder.stage():
             return
+        if not has_entered(folder):  # the command was killed before it told the daemon
+            enter(home, folder)
     if wait and daemon_status(home) is None:
         start_detached(home, ["start", folder.swarm.hex()])
     elif wait and (running := daemon_status(home)):
