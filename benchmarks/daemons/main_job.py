@@ -71,7 +71,9 @@ def main(data: Path, tokens: str, settings: tuple[str, ...], minutes: float) -> 
         server, *members = (LocalDaemon(Path(folder, f"pc{at}"), OF_8_GB) for at in range(1 + MEMBERS))
         for one in (server, *members):
             stack.callback(stop, one)
-        printed = server.command("bootstrap", "--pair", "-d", "--listen=127.0.0.1", "--address=127.0.0.1", is_whole=True)
+        printed = server.command(
+            "bootstrap", "--pair", "-d", "--listen=127.0.0.1", "--address=127.0.0.1", is_whole=True
+        )
         words = ["--task=text", f"--data={data}", "--share-data", f"--people={MEMBERS}", f"--tokens={tokens}"]
         words += ["--server", re.findall(r"\S+@\S+", printed)[-1], *(f"--set={one}" for one in settings)]
         printed = members[0].command("start", "-d", "--yes", *words, timeout_s=COMMAND_S, is_whole=True)
@@ -87,7 +89,10 @@ def main(data: Path, tokens: str, settings: tuple[str, ...], minutes: float) -> 
             click.echo(one.command("status") + one.command("logs", "-n", "25"), err=True)
         if not has_ended:
             raise click.ClickException("the run did not end in time")
-        found = {"devices": [one.name for one in members[0].status.devices], "members": [figures_of(one) for one in members]}
+        found = {
+            "devices": [one.name for one in members[0].status.devices],
+            "members": [figures_of(one) for one in members],
+        }
         hashes = list(threads.map(exported, members))
     store(found | {"hashes": hashes, "minutes": round((time.monotonic() - began) / 60, 1)})
     if len(set(hashes)) > 1:

@@ -1,4 +1,4 @@
-"""Recommends an open model to continue, where a text is too short to fill the hours from scratch."""
+"""Recommends an open model to continue, and whether to train all of its weights."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -7,12 +7,13 @@ from msgspec import Struct
 
 from p2ptrain.data import base_model
 from p2ptrain.data.shards.text import Survey
+from p2ptrain.data.storage.hub import SHORT_NAMES
 from p2ptrain.data.tokens import extension
 from p2ptrain.data.tokens.corpus import read_tokenizer
 from p2ptrain.planning import continuing
 from p2ptrain.planning.footprint import Dimensions, Footprint, of_dimensions
 from p2ptrain.planning.hardware import Hardware
-from p2ptrain.planning.text import GROUP_CONTEXT, TUNING_EPOCHS, Amount, amount
+from p2ptrain.planning.text import GROUP_CONTEXT, TOKENS_PER_PARAMETER_MIN, TUNING_EPOCHS, Amount, amount
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.types import Seconds
@@ -68,12 +69,15 @@ TOKENS_PER_VALUE = 20
 """A run with more tokens for each trained value gets a higher rank, as a model from scratch gets a larger
 size. At 48, twice the rank closed nearly half of the gap to all weights (measured on a tiny model)."""
 
+ALL_WEIGHTS_FROM = 3.0
+"""Tokens for each parameter. In equal time, adapters were better at 1, and all weights at 10 (measured)."""
+
 GENERAL_TEXT = "fineweb-edu"
 GENERAL_SHARE = 0.1
 """Text like that which the base was trained on, so that it forgets less."""
 
 PASSES_MIN = 2
-STEP_EXAMPLES = 8
+STEP_EXAMPLES = 16
 
 
 class Text(NamedTuple):
@@ -104,11 +108,15 @@ class Recommendation(Struct, frozen=True):
     scratch_seconds: Seconds
     available_seconds: Seconds
     is_counted: bool
+    is_text_short: bool
     manifest: Manifest
 
 
 def choose(hardware: Hardware, read: Callable[[Base], Text], available_s: Seconds) -> Choice | None:
-    """Return the largest base that fits, and that can read the text twice. A CPU gets only the smallest."""
+    """Return the largest base that fits and that the hours suffice for. A CPU gets only the smallest.
+
+    They suffice if it reads the text twice, or as many tokens as a model of its size needs from scratch.
+    """
     context = GROUP_CONTEXT if hardware.is_gpu else TUNING_CONTEXT
     texts: dict[int, Text] = {}  # the bases of a family have one tokeniser
     for base in reversed(BASES if hardware.is_gpu else BASES[:1]):
@@ -118,10 +126,13 @@ def choose(hardware: Hardware, read: Callable[[Base], Text], available_s: Second
             text = texts[base.vocabulary] = texts.get(base.vocabulary) or read(base)
             model = base.footprint(lora, context, text.new_tokens)
             once = text.amount.text_bytes / text.amount.token_bytes / (1 - GENERAL_SHARE)
-            possible = available_s / token_s(model, hardware)
-            if PASSES_MIN * once <= possible:
-                choice = Choice(base, lora, text, model)
-                return _with_rank(choice, hardware, min(TUNING_EPOCHS * once, possible)) if lora else choice
+            tokens = min(TUNING_EPOCHS * once, available_s / token_s(model, hardware))
+            if tokens < min(PASSES_MIN * once, TOKENS_PER_PARAMETER_MIN * model.parameters):
+                continue
+            if lora:
+                return _with_rank(Choice(base, lora, text, model), hardware, tokens)
+            if tokens >= ALL_WEIGHTS_FROM * model.parameters:
+                return Choice(base, lora, text, model)
     return None
 
 
@@ -145,6 +156,12 @@ def counted(base: Base, survey: Survey) -> Text | None:
     found = extension.for_texts(tokenizer, samples, continuing.NEW_TOKENS)
     extended = found.tokenizer if found else tokenizer
     return Text(amount(survey, extended), extended.get_vocab_size() - tokenizer.get_vocab_size(), True)
+
+
+def is_general_text(settings: Settings) -> bool:
+    """Return whether a swarm's text is one of the usual English sets, of the kind that a base has read."""
+    source = str(settings.get("source")).partition("@")[0].lower().split("/")[:5]
+    return any(source == one.lower().split("/")[:5] for one in SHORT_NAMES.values())
 
 
 def mixes_in_general_text(settings: Settings) -> bool:

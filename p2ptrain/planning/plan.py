@@ -154,12 +154,13 @@ def _with_length(
 def _recommended(
     manifest: Manifest, scratch: Manifest, survey: Survey, amount: Amount, hardware: Hardware, wishes: Wishes
 ) -> bases.Recommendation | None:
-    """Plan for an open model, if the text is too short to fill the hours with the run `scratch`."""
+    """Plan for an open model, unless the run `scratch` fills the hours with text like that model's own."""
     assert scratch.plan is not None
     texts = _texts(read_settings(text.Config, manifest.task_config, "the task text"), wishes)
     available_s = text_plan.available_s(hardware, wishes.group)
     pass_s = texts * amount.text_bytes / amount.token_bytes * scratch.plan.step_s / scratch.step_tokens
-    if text_plan.EPOCHS_MAX * pass_s >= FILLED_SHARE * available_s:
+    is_short = text_plan.EPOCHS_MAX * pass_s < FILLED_SHARE * available_s
+    if not is_short and bases.is_general_text(manifest.task_config):
         return None
 
     def read(base: bases.Base) -> bases.Text:
@@ -195,6 +196,7 @@ def _recommended(
         scratch_seconds=(scratch.steps or scratch.swarm_steps) * scratch.plan.step_s,
         available_seconds=available_s,
         is_counted=choice.text.is_counted,
+        is_text_short=is_short,
         manifest=manifest,
     )
 

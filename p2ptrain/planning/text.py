@@ -19,7 +19,7 @@ from p2ptrain.tasks.text import Config
 TOKENS_PER_PARAMETER = 20
 """The best use of a given amount of computation (Hoffmann 2022, arXiv 2203.15556)."""
 
-_TOKENS_PER_PARAMETER_MIN = 8
+TOKENS_PER_PARAMETER_MIN = 8
 """Sizes are about three times apart. Where the text or the days are fixed, a size with this many is no
 further from the best ratio than the next smaller one."""
 
@@ -56,7 +56,7 @@ def choose_size(
 ) -> str:
     """Return the largest size that the text, or `tokens` if given, can fill in time and that fits memory."""
     available = tokens or EPOCHS_MAX * text_bytes / token_bytes
-    least = TOKENS_PER_PARAMETER if tokens else _TOKENS_PER_PARAMETER_MIN
+    least = TOKENS_PER_PARAMETER if tokens else TOKENS_PER_PARAMETER_MIN
 
     def suits(name: str) -> bool:
         size = shape(name, cfg, hardware, sample)
@@ -85,7 +85,7 @@ def size_for_group(
         together = min(group.people, AT_ONCE_MAX)
         steps = group.steps(hardware.step_s(size, batch, cfg.optimizer)) / together
         worth = steps * step_tokens * gain.speedup(together, signal, CYCLES)
-        return fits(size, hardware) and _TOKENS_PER_PARAMETER_MIN * size.parameters <= min(worth, available)
+        return fits(size, hardware) and TOKENS_PER_PARAMETER_MIN * size.parameters <= min(worth, available)
 
     return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
 

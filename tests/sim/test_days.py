@@ -158,7 +158,7 @@ def test_a_server_that_has_restarted_writes_the_same_snapshot_again_and_keeps_it
 
 def test_a_raised_goal_goes_on_from_the_result():
     visits = [online(members(0, to=1), hours=(0, 0.3)), online(members(0, to=1), hours=(0.4, 0.8))]
-    run = days(visits, tokens=500 * STEP_TOKENS).until(0.35)
+    run = days(visits, tokens=500 * STEP_TOKENS, seed=2).until(0.35)
     run.server.crash()
     for host in run.world.hosts.values():
         host.setup = replace(host.setup, manifest=replace(host.setup.manifest, tokens=1000 * STEP_TOKENS))
@@ -166,8 +166,7 @@ def test_a_raised_goal_goes_on_from_the_result():
     run.finish()
     assert [host.note_counts["finished"] for host in run.members] == [2, 2]
     assert run.shown >= 1000 * STEP_TOKENS
-    # The books follow a few values, and a step that reaches only some of them counts in part.
-    assert 999 < books.count(run.model) < sum(host.learner.step for host in run.members) < 1100
+    assert 1000 <= books.count(run.model) < sum(host.learner.step for host in run.members) < 1100
 
 
 def test_a_crowd_catches_up_with_a_running_group_beside_a_slow_server():

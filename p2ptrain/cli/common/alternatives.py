@@ -40,11 +40,11 @@ def base_command(base: Recommendation, options: dict[str, Any], verb: str = "sta
 def base_lines(base: Recommendation, last_row: tuple[str, str]) -> list[str]:
     filled = f"{in_hours(base.scratch_seconds)} of {in_hours(base.available_seconds)}"
     trained = f"adapters of rank {base.lora}" if base.lora else "all weights"
+    why = "it has already read far more text than these hours can"
+    if base.is_text_short:
+        why = f"from scratch, this text fills only {filled} of computing"
     rows = [
-        (
-            "why",
-            f"from scratch, this text fills only {filled} of computing",
-        ),
+        ("why", why),
         ("base", f"{base.model}: {rounded(base.parameters)} parameters, licence {base.licence}"),
         ("trains", f"{trained}, in about {in_hours(base.seconds)} of computing; all need the extra `models`"),
     ]
