@@ -1,4 +1,4 @@
-"""A local stand-in for data sets on, and uploads to, the Hugging Face hub.
+"""A local stand-in for data sets and models on, and uploads to, the Hugging Face hub.
 
 It follows https://huggingface.co/docs/hub/api and /docs/hub/rate-limits: pages linked by `Link`, errors
 named by `X-Error-Code`, large files that redirect to a CDN, ranges, and 429 with `RateLimit`.
@@ -23,6 +23,9 @@ import pytest
 
 LFS_FROM_BYTES = 10_000
 
+PLAIN_CLIENT = re.compile(r"unknown/None; hf_hub/\S+; python/\S+")
+"""All that a request may say about its sender."""
+
 
 @lru_cache(maxsize=4096)
 def _etag(file, _changed):
@@ -40,6 +43,7 @@ def etag(file):
 class Repository:
     folder: Path
     gated: bool = False
+    private: bool = False
     commit: str = "c0ffee" + "0" * 34
     stale_etags: dict = field(default_factory=dict)
     """Hashes that the hub goes on stating for files whose bytes have changed."""
@@ -53,20 +57,29 @@ class Repository:
 
 
 class Hub(ThreadingHTTPServer):
-    """`limited` requests get 429. `requests` and `sent_bytes` record what clients did."""
+    """`limited` requests get 429. `requests`, `heard` and `sent_bytes` record what clients did.
+
+    A request that is `heard` has its method, its path and its headers.
+    """
 
     daemon_threads = True
 
     def __init__(self, host="127.0.0.1", port=0):
         super().__init__((host, port), Handler)
         self.url = f"http://{host}:{self.server_address[1]}"
-        self.repositories, self.requests = {}, []
+        self.repositories, self.requests, self.heard = {}, [], []
         self.page_size, self.limited, self.sent_bytes, self.tokens_seen = 1000, 0, 0, 0
-        self.is_down, self.models, self.private = False, {}, {}
+        self.is_down, self.models, self.private, self.bases = False, {}, {}, set()
 
     def add(self, name, folder, **how):
         self.repositories[name] = Repository(folder, **how)
         return f"hf://datasets/{name}"
+
+    def add_model(self, name, folder, **how):
+        """Only the owner of the token `hf_secret` has access to one that is gated or private."""
+        self.add(name, folder, **how)
+        self.bases.add(name)
+        return name
 
     def handle_error(self, *_):
         if not isinstance(sys.exception(), ConnectionError):
@@ -77,34 +90,38 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         hub, url = self.server, urlsplit(self.path)
         hub.requests.append(self.path)
-        if listed := re.fullmatch("/api/models/(.+)/tree/main", url.path):
+        hub.heard.append((self.command, self.path, self.headers))
+        if (listed := re.fullmatch("/api/models/(.+)/tree/main", url.path)) and listed[1] in hub.models:
             entries = [
                 {"type": "file", "path": one, "oid": "a" * 40, "size": 1} for one in hub.models[listed[1]]
             ]
             return self.reply(200, body=json.dumps(entries))
         if (name := url.path.removeprefix("/api/models/")) in hub.private:
             return self.reply(200, body=json.dumps({"id": name, "private": hub.private[name]}))
-        hub.tokens_seen += "Authorization" in self.headers and not url.path.startswith("/api/models/")
         found = re.fullmatch(
-            r"/(api/datasets|datasets|cdn)/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)/?(.*))?", url.path
+            r"/(api/\w+/|datasets/|cdn/|)([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)/?(.*))?", url.path
         )
+        is_for_a_model = found and (found[1] == "api/models/" or found[2] in hub.bases)
+        hub.tokens_seen += "Authorization" in self.headers and not is_for_a_model
         if hub.is_down or found is None:
             return self.reply(503 if hub.is_down else 404)
         area, name, verb, revision, path = (unquote(one or "") for one in found.groups())
+        area = area.rstrip("/")
+        has_access = area == "cdn" or self.headers["Authorization"] == "Bearer hf_secret"
         if hub.limited and area != "cdn":
             hub.limited -= 1
             return self.reply(429, {"RateLimit": '"resolvers";r=0;t=0'})
-        if (repository := hub.repositories.get(name)) is None:
+        if (repository := hub.repositories.get(name)) is None or (repository.private and not has_access):
             return self.reply(401, {"X-Error-Code": "RepoNotFound"})
         if revision not in ("", "main", repository.commit):
             return self.reply(404, {"X-Error-Code": "RevisionNotFound"})
         if verb == "tree":
             return self.tree(repository, path, url)
-        if area == "api/datasets":
+        if area.startswith("api/"):
             siblings = [{"rfilename": one} for one in repository.files()]
             facts = {"id": name, "sha": repository.commit, "gated": repository.gated and "auto"}
             return self.reply(200, body=json.dumps(facts | {"siblings": siblings, "tags": ["license:mit"]}))
-        if repository.gated:
+        if repository.gated and not has_access:
             return self.reply(401, {"X-Error-Code": "GatedRepo"})
         self.file(repository, path, is_cdn=area == "cdn")
 
@@ -115,6 +132,7 @@ class Handler(BaseHTTPRequestHandler):
         hub, body = self.server, self.rfile.read(int(self.headers["Content-Length"]))
         first, *rest = map(json.loads, body.splitlines())
         hub.requests.append(self.path)
+        hub.heard.append((self.command, self.path, self.headers))
         answer = {}
         if self.headers.get("Authorization") != "Bearer hf_secret" or first.get("organization", "us") != "us":
             return self.reply(401, {"X-Error-Message": "You may not write there"})
@@ -161,11 +179,11 @@ class Handler(BaseHTTPRequestHandler):
 
     def file(self, repository, path, *, is_cdn):
         if not (file := repository.folder / path).is_file():
-            return self.reply(404, {"X-Error-Code": "EntryNotFound"})
+            return self.reply(404, {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": repository.commit})
         tag, size = repository.etag(path), file.stat().st_size
         headers = {"X-Repo-Commit": repository.commit, "ETag": f'"{"cdn" if is_cdn else tag}"'}
         if len(tag) == 64 and not is_cdn:
-            location = self.server.url + self.path.replace("/datasets/", "/cdn/", 1)
+            location = f"{self.server.url}/cdn{self.path.removeprefix('/datasets')}"
             linked = {"X-Linked-ETag": f'"{tag}"', "X-Linked-Size": size, "Location": quote(location, "/:%")}
             return self.reply(302, {"X-Repo-Commit": repository.commit, **linked})
         asked = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
@@ -191,8 +209,11 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @pytest.fixture(name="hub")
-def running_hub(monkeypatch):
-    """A running hub that this process and its children use. A test that never reaches it fails."""
+def running_hub(monkeypatch, tmp_path_factory):
+    """A running hub that this process and its children use.
+
+    A test fails if it never reaches the hub, sends telemetry, or sends the token for a data set.
+    """
     from huggingface_hub import constants
 
     from p2ptrain.data.sources import hub_files
@@ -203,10 +224,13 @@ def running_hub(monkeypatch):
         monkeypatch.setenv("HF_TOKEN", "hf_secret")
         monkeypatch.setenv("SSL_CERT_FILE", certifi.where())  # the HTTP client refuses the tests' empty one
         monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-        for name in ("P2PTRAIN_OFFLINE", "HF_HUB_OFFLINE"):
+        for name in ("P2PTRAIN_OFFLINE", "HF_HUB_OFFLINE", "HF_HUB_DISABLE_TELEMETRY", "DO_NOT_TRACK"):
             monkeypatch.delenv(name, raising=False)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", False)
         monkeypatch.setattr(constants, "ENDPOINT", server.url)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setenv("HF_HUB_CACHE", cache := str(tmp_path_factory.mktemp("hub-cache")))
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", cache)
         template = server.url + "/{repo_id}/resolve/{revision}/{filename}"
         monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
         monkeypatch.setattr(hub_files, "_RETRY_FIRST_S", 0.001)
@@ -215,6 +239,7 @@ def running_hub(monkeypatch):
         server.shutdown()
     assert server.requests, "the stand-in hub was never asked"
     assert not server.tokens_seen, "the user's token was sent"
+    assert not [one for one in server.heard if not PLAIN_CLIENT.fullmatch(one[2]["User-Agent"])], "telemetry"
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ import pyarrow
 import pytest
 from pyarrow import parquet
 
-from p2ptrain.data.base_model import _snapshot, explain
+from p2ptrain.data.base_model import _snapshot
 from p2ptrain.data.records.collection import Reader
 from p2ptrain.data.records.hub_text import HubRecords
 from p2ptrain.data.storage import supply
@@ -18,6 +18,7 @@ from p2ptrain.data.storage.hub import address_of
 from p2ptrain.data.storage.index import Blob, load_index
 from p2ptrain.data.tokens.corpus import END
 from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.system.hub_client import explain
 from p2ptrain.tasks import text
 from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.table import task as table_task
@@ -255,7 +256,7 @@ def test_a_cached_model_without_its_card_is_used_offline(monkeypatch, tmp_path):
             raise huggingface_hub.errors.IncompleteSnapshotError("files are missing", str(tmp_path))
         return str(tmp_path)
 
-    monkeypatch.setattr(huggingface_hub, "snapshot_download", download)
-    assert _snapshot("us/model", "", ["config.json", "README.md"]) == tmp_path
+    monkeypatch.setattr(huggingface_hub.HfApi, "snapshot_download", download)
+    assert _snapshot(text.Config(model="us/model"), ["config.json", "README.md"]) == tmp_path
     with pytest.raises(ConfigError, match="cannot be reached"):
-        _snapshot("us/model", "", ["model.safetensors", "README.md"])
+        _snapshot(text.Config(model="us/model"), ["model.safetensors", "README.md"])

@@ -1,7 +1,6 @@
 """Lists and reads data sets on the Hugging Face hub. Does not import torch.
 
-Requests never carry the user's token. Members pass on what they read, so with a token a founder could name a
-member's private data set and have it sent to him.
+Requests never carry the user's token, as every member must be able to fetch the same.
 
 The hub's limits are described at https://huggingface.co/docs/hub/rate-limits.
 """
@@ -10,6 +9,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from http import HTTPStatus
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
@@ -18,7 +18,7 @@ import msgspec
 from p2ptrain.data.storage.index import REPOSITORY, HubFile, HubRange, HubSet
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import Seconds, clean
-from p2ptrain.system import proxies
+from p2ptrain.system import hub_client, proxies
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 SHORT_NAMES = {
@@ -36,8 +36,6 @@ RATE_LIMIT_S: Seconds = 300.0
 
 FILES_MAX = 100_000
 """The most that the hub recommends for one repository."""
-
-OFFLINE_VARIABLES = ("P2PTRAIN_OFFLINE", "HF_HUB_OFFLINE")
 
 _ADDRESS = re.compile(rf"{HUB_PREFIX}({REPOSITORY})(?:@(refs/\w+/\w+|[^/@]+))?(?:/(.*))?", re.I)
 _WEB_PAGE = re.compile(
@@ -99,8 +97,6 @@ def path_of(address: str) -> str:
 
 def list_files(address: str) -> Listing:
     """Pin an address to a commit, and list the files under it by path. Raises HubError."""
-    from huggingface_hub import HfApi
-
     found = _ADDRESS.fullmatch(address)
     if found is None:
         raise HubError(f"{clean(address, 200)} is not a data set's address", f"write {HUB_PREFIX}OWNER/NAME")
@@ -108,9 +104,9 @@ def list_files(address: str) -> Listing:
     revision = unquote(found[2] or "main")
     path = found[3] or ""
     revision = "refs/convert/parquet" if revision == PARQUET_BRANCH else revision
-    api = HfApi(token=False)
     files = list[HubFile]()
     with _explained(repository):
+        api = hub_client.api(is_typed=False)
         info = api.dataset_info(repository, revision=revision, timeout=TIMEOUT_S)
         if info.gated:
             raise _gated(repository)
@@ -136,33 +132,39 @@ def list_files(address: str) -> Listing:
 
 def read_range(hub: HubSet, part: HubRange) -> bytes:
     """Download a range, if the hub still has the file with the pinned hash. Raises HubError."""
-    from huggingface_hub import get_hf_file_metadata, get_session, hf_hub_url
-    from huggingface_hub.utils import build_hf_headers, hf_raise_for_status  # type: ignore[attr-defined]
-
     file = hub.files[part.file]
     content = bytearray()
     wanted = part.stop - part.start
-    url = hf_hub_url(hub.repository, file.path, repo_type="dataset", revision=hub.revision)
     asked = {"Range": f"bytes={part.start}-{part.stop - 1}", "Accept-Encoding": "identity"}
-    with _explained(hub.repository):
-        stated = get_hf_file_metadata(url, token=False, timeout=TIMEOUT_S)
-        if (stated.etag, stated.size) != (file.etag, file.size_bytes):
+    place = hub.repository, hub.revision, file.path
+    with (
+        _explained(hub.repository),
+        hub_client.data_response(*place, headers=asked, timeout=TIMEOUT_S) as response,
+    ):
+        if response.status_code == HTTPStatus.RANGE_NOT_SATISFIABLE:
             raise changed(hub, file)
-        headers = build_hf_headers(token=False) | asked
-        with get_session().stream("GET", url, headers=headers, timeout=TIMEOUT_S) as response:
-            hf_raise_for_status(response)
-            sent = response.headers.get("Content-Range", f"bytes 0-{file.size_bytes - 1}/{file.size_bytes}")
-            if sent != f"bytes {part.start}-{part.stop - 1}/{file.size_bytes}":
-                raise HubError(f"the hub did not send the requested part of {clean(file.path, 200)}")
-            for piece in response.iter_bytes():
-                content += piece
-                if len(content) > wanted:
-                    break
+        hub_client.raise_for_status(response)
+        if _stated_hash(response) != file.etag:
+            raise changed(hub, file)
+        sent = response.headers.get("Content-Range", f"bytes 0-{file.size_bytes - 1}/{file.size_bytes}")
+        if sent != f"bytes {part.start}-{part.stop - 1}/{file.size_bytes}":
+            raise HubError(f"the hub did not send the requested part of {clean(file.path, 200)}")
+        for piece in response.iter_bytes():
+            content += piece
+            if len(content) > wanted:
+                break
     if len(content) < wanted:
         raise PassingError("a download from the Hugging Face hub broke off", proxies.hint())
     if len(content) > wanted:
         raise changed(hub, file)
     return bytes(content)
+
+
+def _stated_hash(response: Any) -> str:
+    """The hub states a file's hash as it redirects. The store that then sends the bytes has its own tags."""
+    steps = (*response.history, response)
+    tags = [one.headers.get(name) for name in ("X-Linked-ETag", "ETag") for one in steps]
+    return str(next(filter(None, tags), "")).removeprefix("W/").strip('"')
 
 
 def changed(hub: HubSet, file: HubFile) -> HubError:
@@ -180,11 +182,9 @@ def _gated(repository: str) -> HubError:
 @contextmanager
 def _explained(repository: str) -> Iterator[None]:
     """Turn whatever huggingface_hub and its HTTP client raise into a HubError that names the cause."""
-    from huggingface_hub import errors
-
-    if name := next((one for one in OFFLINE_VARIABLES if os.environ.get(one, "0") not in ("", "0")), ""):
+    if name := hub_client.offline_by():
         raise HubError(f"the hub is not used, because {name} is set", f"unset {name}")
-    proxies.prepare()
+    errors = hub_client.errors()
     try:
         yield
     except HubError:
