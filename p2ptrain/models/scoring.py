@@ -39,7 +39,7 @@ from p2ptrain.models.packing import whole_answers
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import KIB
 from p2ptrain.protocol.types import clean
-from p2ptrain.system import proxies
+from p2ptrain.system import hub_client
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.folders import parse_path
 from p2ptrain.trainer.evaluation import Evaluation
@@ -83,11 +83,12 @@ def load(name: str, context: int, device: torch.device) -> Model:
     transformers = require("transformers")
     local = parse_path(name)
     source = str(local) if local.is_dir() else name.removeprefix("https://huggingface.co/").strip("/")
-    proxies.prepare()
+    safe = {"trust_remote_code": False, "local_files_only": True}
     dtype = torch.float32 if device.type == "cpu" else "auto"
     try:
-        net = transformers.AutoModelForCausalLM.from_pretrained(source, dtype=dtype, trust_remote_code=False)
-        tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        with hub_client.model_in_cache(source):
+            net = transformers.AutoModelForCausalLM.from_pretrained(source, dtype=dtype, **safe)
+            tokenizer = transformers.AutoTokenizer.from_pretrained(source, **safe)
         inner = _own_tokenizer(source, net.config.model_type) or tokenizer.backend_tokenizer
         encoder = TextEncoder(inner, tokenizer.eos_token or "\n")
     except (OSError, ValueError, AttributeError, ImportError) as error:
@@ -105,7 +106,7 @@ def load(name: str, context: int, device: torch.device) -> Model:
 def _own_tokenizer(source: str, model_type: str) -> Tokenizer | None:
     """Return a model's `tokenizer.json`, if it has one that counts."""
     try:
-        file = require("transformers.utils").cached_file(source, "tokenizer.json")
+        file = require("transformers.utils").cached_file(source, "tokenizer.json", local_files_only=True)
     except OSError:
         return None
     stored = read_tokenizer(Path(file))

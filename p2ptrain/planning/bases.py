@@ -138,7 +138,8 @@ def _with_rank(choice: Choice, hardware: Hardware, tokens: float) -> Choice:
 def counted(base: Base, survey: Survey) -> Text | None:
     """Count a text with a base's tokeniser, extended as a swarm's would be. None if the hub fails."""
     try:
-        tokenizer = read_tokenizer(base_model.config_folder(Config(model=base.name)) / "tokenizer.json")
+        folder = base_model.config_folder(Config(model=base.name), is_ours=True)
+        tokenizer = read_tokenizer(folder / "tokenizer.json")
     except P2PTrainError:
         return None
     samples = [one.survey.sample for one in survey.sources]

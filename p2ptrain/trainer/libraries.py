@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any
 
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.system import hub_client
 from p2ptrain.system.installation import extra_hint
 
 EXTRAS = {"lightning": "lightning"}
@@ -24,6 +25,7 @@ def check_installed(*names: str) -> None:
 def require(name: str) -> Any:
     """Import a module. Raises ConfigError if its library is missing."""
     check_installed(name.partition(".")[0])
+    hub_client.end_telemetry()  # some ask the hub as they are imported
     if not name.startswith("pyarrow"):
         import_torchvision()
     return importlib.import_module(name)

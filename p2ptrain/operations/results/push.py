@@ -4,24 +4,21 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from p2ptrain.data.storage.index import REPOSITORY
 from p2ptrain.operations.frontend import status_line_hidden
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import clean
-from p2ptrain.system import proxies
+from p2ptrain.system import hub_client
 
 LOG_IN = "log in with `hf auth login` or HF_TOKEN, with a token that may write there"
 
 
 def check_can_push(repository: str) -> None:
     """Raise ConfigError before the model is built."""
-    from huggingface_hub import get_token
-
     if not re.fullmatch(REPOSITORY, repository):
         raise ConfigError(f"`{clean(repository)}` is no repository", "write `--push OWNER/NAME`")
-    if not get_token():
+    if not hub_client.is_logged_in():
         raise ConfigError("you are not logged in to Hugging Face", LOG_IN)
 
 
@@ -37,11 +34,9 @@ def push(
 
     A model that `is_secret` goes into a public repository only if that was asked for.
     """
-    from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi
-
-    proxies.prepare()
-    api, names = HfApi(), {one.name for one in files}
+    names = {one.name for one in files}
     with _explained(repository, files[0].parent), status_line_hidden():  # the library draws its own bars
+        api = hub_client.api(is_typed=True)
         address = api.create_repo(repository, private=not is_public, exist_ok=True)
         if is_secret and not (is_public or api.model_info(repository).private):
             raise ConfigError(
@@ -49,11 +44,7 @@ def push(
                 f"name a private or a new repository, or add --public; the export is in {files[0].parent}",
             )
         old = [one for one in api.list_repo_files(repository) if one not in names and is_outdated(one)]
-        changes: list[Any] = [
-            *(CommitOperationAdd(one.name, one) for one in files),
-            *map(CommitOperationDelete, old),
-        ]
-        api.create_commit(repository, changes, commit_message="Export from p2ptrain")
+        hub_client.commit(repository, files, old, "Export from p2ptrain")
     return clean(str(address), 300)
 
 

@@ -15,7 +15,7 @@ from torch import nn
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.system import durable
+from p2ptrain.system import durable, hub_client
 from p2ptrain.trainer import export_files, older_libraries
 from p2ptrain.trainer.evaluation import Evaluation
 from p2ptrain.trainer.libraries import require
@@ -178,7 +178,7 @@ class LoopResult:
                 weights = Path(folder, "model.safetensors")
                 return library.create_model(f"local-dir:{folder}", checkpoint_path=str(weights)).eval(), None
             transformers = require("transformers")
-            safe = {"trust_remote_code": False, "use_safetensors": True}
+            safe = {"trust_remote_code": False, "use_safetensors": True, "local_files_only": True}
             if (configs / "tokenizer_config.json").exists():
                 tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
             if form == "transformers":
@@ -189,7 +189,10 @@ class LoopResult:
                     "only adapters of a named causal language model can be merged or tried", fix
                 )
             name = config.base_model_name_or_path
-            base = transformers.AutoModelForCausalLM.from_pretrained(name, revision=config.revision, **safe)
+            with hub_client.model_in_cache(name, config.revision or ""):  # the user's script has named it
+                base = transformers.AutoModelForCausalLM.from_pretrained(
+                    name, revision=config.revision, **safe
+                )
             return library.PeftModel.from_pretrained(base, folder), tokenizer
 
     def _tensors(self) -> dict[str, Any]:
