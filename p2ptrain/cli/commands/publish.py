@@ -160,7 +160,7 @@ def ask_to_publish(
     profile = changed_profile(before or first_profile(folder, known), given)
     profile = replace(profile, listed=profile.listed and is_open)
     if is_open or (profile.samples and not (before and before.samples)):
-        Invites(folder).check_may_open()
+        Invites(folder).check_may_open(admits=is_open)
     named = next((one for one in known if one.code), None)
     if server:
         named = name_server(folder, server, with_page=not given.get("pages"))

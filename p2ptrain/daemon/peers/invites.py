@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain.daemon.peers.audience import check_all_allow_public
+from p2ptrain.daemon.peers.audience import check_all_allow_public, check_base_is_public
 from p2ptrain.daemon.peers.contacts import saved_contacts
 from p2ptrain.daemon.public.owners import cast_vote, is_owner
 from p2ptrain.home import consent
@@ -96,7 +96,7 @@ class Invites:
         if uses is None and role is not Role.MEMBER:
             raise ConfigError("a public invite can admit only ordinary members")
         if uses is None:
-            self.check_may_open()
+            self.check_may_open(admits=True)
         ends = datetime.fromtimestamp(NO_END, UTC) if life is None else now + life
         points, public, uses = entry_points(folder, here, addresses, absent), uses is None, uses or NO_COUNT
         if role is Role.MEMBER and is_owner(folder):
@@ -133,11 +133,13 @@ class Invites:
         """Return whether a public invite from this computer still admits."""
         return any(one.uncounted and one.state == "open" for one in self.listed(wall_clock()))
 
-    def check_may_open(self) -> None:
-        """Raise ConfigError if the swarm is closed, and a member has not agreed to open it."""
+    def check_may_open(self, *, admits: bool = False) -> None:
+        """Raise ConfigError if the swarm is closed, and must stay so. One that `admits` gives its base too."""
         profile = self._folder.swarm_state().profile
         if not (self.is_open_to_anyone() or (profile and profile.invite)):
             check_all_allow_public(self._folder)
+            if admits:
+                check_base_is_public(self._folder)
 
     def revoke(self, text: str) -> str:
         """Revoke an invite, given its id prefix or full text, and return its id.
