@@ -239,7 +239,8 @@ def running_hub(monkeypatch, tmp_path_factory):
         server.shutdown()
     assert server.requests, "the stand-in hub was never asked"
     assert not server.tokens_seen, "the user's token was sent"
-    assert not [one for one in server.heard if not PLAIN_CLIENT.fullmatch(one[2]["User-Agent"])], "telemetry"
+    clients = {headers["User-Agent"]: path for _, path, headers in server.heard}
+    assert all(map(PLAIN_CLIENT.fullmatch, clients)), f"telemetry was sent: {clients}"
 
 
 if __name__ == "__main__":

@@ -43,7 +43,7 @@ def offline_by() -> str:
 
 
 def api(*, is_typed: bool) -> HfApi:
-    """Return the library's client. It lets its HTTP client's errors through, which differ between versions."""
+    """Return the library's client. It lets its HTTP client's errors through, whatever they are."""
     end_telemetry()
     proxies.prepare()
     from huggingface_hub import HfApi, get_session
@@ -106,6 +106,15 @@ def data_response(repository: str, revision: str, path: str, **how: Any) -> Abst
     url = hf_hub_url(repository, path, repo_type="dataset", revision=revision)
     how["headers"] = build_hf_headers(token=client.token) | how["headers"]
     return get_session().stream("GET", url, **how)
+
+
+def data_hash(repository: str, revision: str, path: str) -> str:
+    """Ask for the hash of such a file."""
+    client = api(is_typed=False)
+    from huggingface_hub import hf_hub_url
+
+    url = hf_hub_url(repository, path, repo_type="dataset", revision=revision)
+    return client.get_hf_file_metadata(url=url).etag or ""
 
 
 def raise_for_status(response: Any) -> None:
@@ -171,26 +180,32 @@ def is_open_to_all(repository: str) -> bool:
 
 @contextmanager
 def model_in_cache(name: str, revision: str = "") -> Iterator[None]:
-    """Fetch a model that the user has typed, for transformers to load with `local_files_only`.
+    """Fetch a model that the user has typed, and keep transformers offline while it loads that.
 
-    `name` may be a folder. A failure counts only if the cache will not do either.
+    Its `local_files_only` does not cover all its requests. `name` may be a folder. A failure counts only if
+    the cache will not do either.
 
     Raises:
         OSError: the model is unavailable.
     """
-    why = ""
+    from huggingface_hub import constants
+
+    why, was_offline = "", constants.HF_HUB_OFFLINE
     try:
         adapter = _whole(name, revision, is_typed=True) / "adapter_config.json"
         if adapter.exists():  # whoever made it has chosen its base
             _whole(name := json.loads(adapter.read_bytes())["base_model_name_or_path"], "", is_typed=False)
     except Exception as error:  # noqa: BLE001 - see `api`
         why = "; ".join(explain(error, name))
+    constants.HF_HUB_OFFLINE = True
     try:
         yield
     except (OSError, ValueError) as error:
         if why:
             raise OSError(why) from error
         raise
+    finally:
+        constants.HF_HUB_OFFLINE = was_offline
 
 
 def _whole(name: str, revision: str, *, is_typed: bool) -> Path:

@@ -18,6 +18,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.libraries import require
 from tests.cli.computers import succeeds
 from tests.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
 from tests.stand_in_hub import Handler, running_hub  # noqa: F401
@@ -118,6 +119,19 @@ def test_a_founder_who_has_lost_a_gated_base_fetches_it_again(hub, base, found):
     assert weights.read_bytes() == (base.folder / "model.safetensors").read_bytes()
 
 
+@pytest.mark.parametrize("name", ["{hub}/us/base", "us/../us/base", "us/base?x=", "us/base/resolve/main"])
+def test_a_swarm_cannot_name_an_address_for_its_base(hub, base, name):
+    pinned = base_model.pin(text.Config(model=BASE))
+    listed = swarm_files.current().path(pinned["base"]).read_bytes()
+    with swarm_files.using(swarm_files.current().folder.parent / "elsewhere"):
+        swarm_files.current().put([listed])
+        forget(hub)
+        with pytest.raises(ConfigError, match="no member has sent"):
+            base_model.folder_of(text.Config(**pinned | {"model": name.format(hub=hub.url)}))
+        assert not hub.heard
+        assert (base_model.folder_of(text.Config(**pinned)) / "config.json").exists()
+
+
 def test_a_model_that_the_plan_proposes_gets_no_token(hub, base, tmp_path):
     folders.set_user_data(str(write_story(tmp_path / "ours.txt")))
     assert bases.counted(bases.BASES[0]._replace(name=BASE), text.survey(text.Config())) is not None
@@ -135,6 +149,19 @@ def test_a_model_to_evaluate_gets_the_token_and_no_word_from_transformers(hub, b
     hub.is_down = False
     hub.bases.add("us/other")
     assert "missing, or you have no access" in home.call(*words, "--model", "us/other").err
+
+
+def test_the_base_that_an_adapter_names_gets_no_token(hub, base, home, tmp_path):
+    peft = require("peft")
+    net = require("transformers").AutoModelForCausalLM.from_pretrained(base.folder)
+    net = peft.get_peft_model(net, peft.LoraConfig(task_type="CAUSAL_LM"))
+    net.active_peft_config.base_model_name_or_path = BASE
+    net.save_pretrained(tmp_path / "adapter", save_embedding_layers=False)
+    for file in base.folder.glob("tokenizer*"):
+        shutil.copy(file, tmp_path / "adapter")
+    story = write_story(tmp_path / "ours.txt", lines=20)
+    succeeds(home, "evaluate", "--data", story, "--context=16", "--model", tmp_path / "adapter")
+    assert not paths_with_token(hub)
 
 
 @pytest.mark.parametrize("limit", ["gated", "private"])
@@ -166,6 +193,22 @@ def test_a_range_takes_one_request_which_also_checks_the_hash(hub, tmp_path, siz
     other = replace(pinned, files=(replace(pinned.files[0], etag="0" * len(pinned.files[0].etag)),))
     with pytest.raises(data_sets.HubError, match="has changed"):
         data_sets.read_range(other, HubRange(0, 50, 53))
+
+
+def test_a_mirror_that_sends_no_hash_with_the_bytes_is_asked_for_it(hub, tmp_path):
+    class Mirror(Handler):
+        def send_header(self, name, value):
+            if self.command == "HEAD" or "ETag" not in name:
+                super().send_header(name, value)
+
+    hub.RequestHandlerClass = Mirror
+    (tmp_path / "set").mkdir()
+    (tmp_path / "set" / "train.txt").write_bytes(b"first")
+    pinned = data_sets.list_files(hub.add("us/stories", tmp_path / "set")).hub
+    assert data_sets.read_range(pinned, HubRange(0, 1, 3)) == b"ir"
+    hub.repositories["us/stories"].stale_etags["train.txt"] = "0" * 40
+    with pytest.raises(data_sets.HubError, match="has changed"):
+        data_sets.read_range(pinned, HubRange(0, 1, 3))
 
 
 @pytest.mark.parametrize("stalled", ["/datasets/us/stories/tree/", f"/models/{BASE}/"])

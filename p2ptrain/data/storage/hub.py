@@ -144,7 +144,8 @@ def read_range(hub: HubSet, part: HubRange) -> bytes:
         if response.status_code == HTTPStatus.RANGE_NOT_SATISFIABLE:
             raise changed(hub, file)
         hub_client.raise_for_status(response)
-        if _stated_hash(response) != file.etag:
+        # Some mirrors state the hash only when they are asked for it.
+        if _stated_hash(response) != file.etag and hub_client.data_hash(*place) != file.etag:
             raise changed(hub, file)
         sent = response.headers.get("Content-Range", f"bytes 0-{file.size_bytes - 1}/{file.size_bytes}")
         if sent != f"bytes {part.start}-{part.stop - 1}/{file.size_bytes}":
