@@ -83,7 +83,7 @@ def load(name: str, context: int, device: torch.device) -> Model:
     transformers = require("transformers")
     local = parse_path(name)
     source = str(local) if local.is_dir() else name.removeprefix("https://huggingface.co/").strip("/")
-    safe = {"trust_remote_code": False, "local_files_only": True}
+    safe = {"trust_remote_code": False}
     dtype = torch.float32 if device.type == "cpu" else "auto"
     try:
         with hub_client.model_in_cache(source):

@@ -54,6 +54,6 @@ def check_base_is_public(folder: SwarmFolder) -> None:
     if not is_open:
         raise ConfigError(
             f"the model {name} is gated or private, and an open swarm would pass it on to anyone",
-            "use `invite` or `publish --invite-only`; or create a swarm on an open model, or, if the terms allow "
-            "passing it on, with `--set model=FOLDER`",
+            "use `invite` or `publish --invite-only`; or create a swarm on an open model, or, if the "
+            "terms allow passing it on, with `--set model=FOLDER`",
         )

@@ -134,7 +134,7 @@ class Invites:
         return any(one.uncounted and one.state == "open" for one in self.listed(wall_clock()))
 
     def check_may_open(self, *, admits: bool = False) -> None:
-        """Raise ConfigError if the swarm is closed, and must stay so. One that `admits` gives its base too."""
+        """Raise ConfigError if the swarm is closed, and must stay so. One that `admits` gives its base."""
         profile = self._folder.swarm_state().profile
         if not (self.is_open_to_anyone() or (profile and profile.invite)):
             check_all_allow_public(self._folder)

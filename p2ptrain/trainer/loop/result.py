@@ -178,7 +178,7 @@ class LoopResult:
                 weights = Path(folder, "model.safetensors")
                 return library.create_model(f"local-dir:{folder}", checkpoint_path=str(weights)).eval(), None
             transformers = require("transformers")
-            safe = {"trust_remote_code": False, "use_safetensors": True, "local_files_only": True}
+            safe = {"trust_remote_code": False, "use_safetensors": True}
             if (configs / "tokenizer_config.json").exists():
                 tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
             if form == "transformers":
