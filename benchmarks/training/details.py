@@ -6,7 +6,7 @@ import re
 import string
 import sysconfig
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from pydoc_data.topics import topics
 from random import Random
@@ -15,6 +15,7 @@ from typing import NamedTuple
 import click
 import phonenumbers
 from phonenumbers import PhoneNumberFormat, PhoneNumberType
+from stdnum import iban, luhn
 
 from benchmarks.store import store
 from p2ptrain.data.personal.replacing import Replacer
@@ -42,13 +43,19 @@ PHONE_FORMS = (
 )
 MESSENGER_FORMS = "thanks @{}", "https://wa.me/{}"
 
+ACCOUNT_FORMS = "send it to {} please", "{}", "ana,{},12/29", '"value": "{}"', "号码{}谢谢", "({})."
+
+CARDS = {"4": 16, "51": 16, "55": 16, "2221": 16, "2200": 16, "3530": 16, "6011": 16, "62": 16, "37": 15}
+IBANS = {"DE": "1" * 18, "GB": "AAAA" + "1" * 14, "FR": "1" * 23, "NL": "AAAA" + "1" * 10, "NO": "1" * 11}
+"""Prefixes with their lengths, and countries with the letters and digits of their accounts."""
+
 PLAIN_SIGNS = string.ascii_letters + string.digits
 ALL_SIGNS = PLAIN_SIGNS + string.punctuation
 
 PIECE_CHARS = 3
 """A detail counts as missed if so many of its characters in a row are left."""
 
-HARD_UNITS = "password:", "pwd='", "://a:", "@1", "=\n", "Tel: 1", "01 ", "a=40"
+HARD_UNITS = "password:", "pwd='", "://a:", "@1", "=\n", "Tel: 1", "01 ", "a=40", "4111 ", "DE89 ", "CPF 1"
 """Repeated, each gives the finders a place to look at every few characters."""
 
 
@@ -58,7 +65,7 @@ class Planted(NamedTuple):
 
     def is_replaced(self) -> bool:
         left = Replacer(Rules(details=True)).replaced(self.form.format(self.detail))
-        left = re.sub(r"\[(?:key|phone|email)]", "\0", left)
+        left = re.sub(r"\[(?:key|phone|email|account)]", "\0", left)
         pieces = (self.detail[at : at + PIECE_CHARS] for at in range(len(self.detail) - PIECE_CHARS + 1))
         return "\0" in left and all(left.count(one) <= self.form.count(one) for one in pieces)
 
@@ -84,6 +91,28 @@ def mails(rng: Random, count: int) -> Iterator[Planted]:
         yield Planted(f"{before}<{{}}>{after}", address)
 
 
+def digits(rng: Random, count: int) -> str:
+    return "".join(rng.choices(string.digits, k=count))
+
+
+def card(rng: Random) -> str:
+    prefix, length = rng.choice(list(CARDS.items()))
+    number = prefix + digits(rng, length - len(prefix) - 1)
+    return number + luhn.calc_check_digit(number)
+
+
+def bank_account(rng: Random) -> str:
+    country, form = rng.choice(list(IBANS.items()))
+    account = "".join(rng.choice(string.digits if one == "1" else string.ascii_uppercase) for one in form)
+    return country + iban.calc_check_digits(f"{country}00{account}") + account
+
+
+def as_typed(rng: Random, count: int, make: Callable[[Random], str]) -> Iterator[Planted]:
+    for _ in range(count):
+        number = rng.choice(("", " ", "-", "\u00a0", "  ")).join(re.findall(".{1,4}", make(rng)))
+        yield Planted(rng.choice(ACCOUNT_FORMS), rng.choice((number, number.lower())))
+
+
 def planted(seed: int, count: int) -> dict[str, list[Planted]]:
     rng = Random(seed)
     usual = PhoneNumberType.FIXED_LINE, PhoneNumberType.MOBILE
@@ -106,6 +135,8 @@ def planted(seed: int, count: int) -> dict[str, list[Planted]]:
             Planted(form, one[1:]) for form in MESSENGER_FORMS for one in mobile
         ),
         "e-mail addresses in quoted-printable mail": mails(rng, count),
+        "payment cards": as_typed(rng, count, card),
+        "IBANs": as_typed(rng, count, bank_account),
     }
     return {kind: list(some) for kind, some in kinds.items()}
 

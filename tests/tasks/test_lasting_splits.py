@@ -8,7 +8,8 @@ import pytest
 import torch
 from PIL import Image
 
-from p2ptrain.data import vocabulary
+from benchmarks.training import details
+from p2ptrain.data import reader, vocabulary
 from p2ptrain.data.personal import replacing, rules
 from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.tasks import text
@@ -304,3 +305,54 @@ def test_two_swarms_on_one_file_keep_their_own_splits(tmp_path):
     swarm_files.use(older.files)
     assert not moved(before, splits_of_lines(older))
     assert moved(before, newer)
+
+
+@pytest.mark.parametrize("words", [(), ("Ruiz",)], ids=["no own words", "a part of a name"])
+@pytest.mark.parametrize("name", ["result.json", "a.jsonl", "a.txt"])
+def test_held_out_text_stays_exactly_that_when_senders_and_accounts_are_replaced(
+    tmp_path, monkeypatch, name, words
+):
+    """The messages are too short to be recognised by their shingles."""
+    random = Random(0)
+    said = [f"m{at}x" + f" {details.card(random)}" * (at % 3 == 0) for at in range(6000)]
+    if name == "result.json":
+        messages = [{"from": random.choice(["Ana Ruiz", "Ben"]), "text": one} for one in said]
+        (tmp_path / name).write_text(json.dumps({"messages": messages}))
+    elif name == "a.jsonl":
+        write_records(tmp_path / name, [{"text": one} for one in said])
+    else:
+        (tmp_path / name).write_text("\n".join(said))
+    (tmp_path / "files").mkdir()
+
+    def read(**chosen):
+        (tmp_path / "files" / rules.FILE).write_text(json.dumps({"words": words} | chosen))
+        texts = dict(zip(SPLITS, reader._texts(reader._own(member.cfg)).values(), strict=True))
+        texts = {split: one.file.read_text() for split, one in texts.items()}
+        return {split: re.findall(r"m\d+x", one) for split, one in texts.items()}, "".join(texts.values())
+
+    with monkeypatch.context() as release:
+        release.setattr(rules, "VERSION", 2)
+        release.delitem(replacing.FINDERS, replacing.ACCOUNT)
+        (tmp_path / "files" / rules.FILE).write_text(json.dumps({"details": True, "words": words}))
+        member = Member(tmp_path, text, tmp_path / name, size="140k")
+        before, seen = read(details=True)
+        assert (said[0] in seen, "Ben" in seen) == (True, name == "result.json")
+    after, seen = read(details=True, secret="mine")
+    assert after == before
+    assert not re.search(r"Ben|Ana|\d{15}", seen)
+    assert read(details=True, secret="mine")[0] == before
+    assert not member.data("test").caveats
+
+
+def test_a_chat_keeps_its_held_out_text_when_its_senders_get_their_names_back(tmp_path):
+    messages = [{"from": ("Ana", "Ben")[at % 2], "text": f"m{at}x"} for at in range(20_000)]
+    (tmp_path / "result.json").write_text(json.dumps({"messages": messages}))
+    (tmp_path / "files").mkdir()
+    (tmp_path / "files" / rules.FILE).write_text(json.dumps({"details": True, "secret": "mine"}))
+    member, found = Member(tmp_path, text, tmp_path / "result.json", size="140k"), []
+    for replaces in (True, False):
+        (tmp_path / "files" / rules.FILE).write_text(json.dumps({"details": replaces, "secret": "mine"}))
+        tested = reader._texts(reader._own(member.cfg))["test"].file.read_text()
+        found.append(re.findall(r"m\d+x", tested))
+        assert ("Ben" in tested) != replaces
+    assert found[0] == found[1]

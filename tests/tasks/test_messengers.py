@@ -5,10 +5,14 @@ Telegram/SourceFiles/export/output/export_output_json.cpp of telegramdesktop/tde
 """
 
 import json
+import time
+import unicodedata
 from random import Random
 
 import pytest
 
+from p2ptrain.data.personal.rules import Rules
+from p2ptrain.data.personal.senders import pseudonym
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.data.records.kinds import END, from_bytes
 from p2ptrain.data.records.messengers import STRETCH_CHARS
@@ -120,3 +124,51 @@ def test_records_that_only_look_like_an_export_stay_records(tmp_path):
     named = {"messages": [{"from": sender, "text": text} for sender, text in lines]}
     assert [len(one.messages) for one in read(tmp_path, named, fields="user:Оля,assistant:Пётр")[0]] == [100]
     assert read(tmp_path, named | {"summary": "x" * 3000}, field="summary")[0] == ["x" * 3000]
+
+
+# -- pseudonyms ----------------------------------------------------------------------------------------
+
+RULES = Rules(details=True, secret="mine")
+NAMES = "Оля", "Ana María Ruiz", "Ana", "J", "王芳", "a: b", "(Dr.) [x]^\\", "🌸", "42"
+
+
+def renamed(tmp_path, lines, replacing=RULES, **given):
+    return read(tmp_path, chat(lines), replacing=replacing, **given)[0]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_each_sender_has_one_pseudonym_whatever_else_an_export_holds(tmp_path, seed):
+    lines = [(name, text.rstrip(" 0123456789")) for name, text in said(400, seed, NAMES)]
+    wanted = [(pseudonym(name, "mine"), text) for name, text in lines]
+    assert "\n".join(renamed(tmp_path, lines)) == as_text(wanted)
+    assert "\n".join(renamed(tmp_path, lines[:99:-1])) == as_text(wanted[:99:-1])
+    assert len(dict(wanted)) == len(NAMES)
+    others = "\n".join(renamed(tmp_path, lines, Rules(details=True, secret="yours")))
+    assert not [name for name in dict(wanted) if name in others]
+    assert "\n".join(renamed(tmp_path, lines, Rules(secret="mine"))) == as_text(lines)
+
+
+@pytest.mark.parametrize("fields", ["", "assistant:Оля"])
+def test_a_name_is_replaced_within_messages_too_unless_it_is_a_word_there(tmp_path, fields):
+    texts = {
+        "Hi Zoë, is Ana Ruiz with @Will?": "Hi {0}, is {1} with @{2}?",
+        "Will you ask Will? I will. Will, come!": "Will you ask {2}? I will. {2}, come!",
+        "告诉王芳吧": "告诉{3}吧",
+        "Zoëtrope, Williams, J and Ana": "Zoëtrope, Williams, J and Ana",
+        "Zoë@example.org": "[email]",
+    }
+    names = "Zoë", "Ana Ruiz", "Will", "王芳", "J"
+    lines = [(unicodedata.normalize("NFD", name), text) for name, text in zip(names, texts, strict=True)]
+    found = repr(renamed(tmp_path, [*lines, *said(200)], fields=fields))
+    for wanted in texts.values():
+        assert wanted.format(*(pseudonym(one, "mine") for one in names)) in found
+
+
+def test_renaming_takes_no_longer_for_a_message_if_there_are_more_senders(tmp_path):
+    def seconds(count):
+        lines = said(count, senders=[f"Гость {at}" for at in range(count // 2)])
+        began = time.process_time()
+        renamed(tmp_path, lines)
+        return time.process_time() - began
+
+    assert seconds(16_000) < 16 * 4 * max(seconds(1000), 0.02)

@@ -6,11 +6,14 @@ import quopri
 import random
 import string
 import time
+import uuid
 from pydoc_data.topics import topics
 
 import pytest
+from stdnum import ean, luhn
 
 from benchmarks.training import details as benchmark
+from p2ptrain.data.personal import accounts
 from p2ptrain.data.personal.columns import identifies
 from p2ptrain.data.personal.replacing import REACH_CHARS, Replacer
 from p2ptrain.data.personal.rules import Rules
@@ -37,6 +40,14 @@ DETAILS = {
         *("+1 415 555 0123", "+1-415-555-0123", "1-415-555-0123", "(415) 555-0123", "415.555.0123"),
         *("415 555 0123", "(555) 123-4567", "+33\u00a01\u00a099\u00a000\u00a012\u00a034", "(11) 2345-6789"),
     ],
+    "[account]": [
+        *("4111111111111111", "4111 1111 1111 1111", "5555-5555-5555-4444", "3782 822463 10005"),
+        *("4111 1111\n1111 1111", "4111.1111.1111.1111", "6205 5000 0000 0000 004", "\uff14" + "\uff11" * 15),
+        *("DE89370400440532013000", "DE89 3704 0044 0532 0130 00", "gb29 nwbk 6016 1331 9268 19"),
+        *("MT84 MALT 0110 0001 2345 MTLC AST0 01S", "NO93 8601 1117 947", "DE 89 37040044 0532013000"),
+        *("390.533.447-05", "756.9217.0769.85", "360426199101010071", "2 95 10 99 126 111 93"),
+        *("RCCMNL83S18D969H", "85.07.30-033.28", "12.531.909-2", "900101-1234568"),
+    ],
     "[key]": [
         f"ghp_{RANDOM}",
         f"sk-proj-{RANDOM}",
@@ -60,6 +71,14 @@ AFTER_A_LABEL = {
     "kim@example.org,lee@example.org;+1 415 555 0123": "[email],[email];[phone]",
     f"**API key:** {RANDOM}": "**API key:** [key]",
     "*415-555-0123* 5 pm, or 415-555-0124=20": "*[phone]* 5 pm, or [phone]=20",
+    "4111 1111 1111 1111 12/29 123": "[account] 12/29 123",
+    "in 2026 4111 1111 1111 1111 123": "in 2026 [account] 123",
+    "4111 1111 1111 1111 5555 5555 5555 4444": "[account] [account]",
+    "my card: 8600 4954 7331 6478": "my card: [account]",
+    "BE68 5390 0754 7034 2500 euros, IBANDE89370400440532013000": "[account] 2500 euros, IBAN[account]",
+    "PESEL 44051401359, ИНН: 123456789047.": "PESEL [account], ИНН: [account].",
+    "mi DNI es 54362315-K y mi NIE: X2482300W": "mi DNI es [account] y mi NIE: [account]",
+    "NHS number 9434765870; my SIN is 123-456-782": "NHS number [account]; my SIN is [account]",
     "password: sunshine": "password: [key]",
     '"password": "correct horse battery staple"': '"password": "[key]"',
     "The password for the router is hunter2024.": "The password for the router is [key].",
@@ -73,6 +92,10 @@ AFTER_A_LABEL = {
 }
 
 INTACT = [
+    *("4111 1111 1111 1112", "DE88370400440532013000", "0.4111111111111111", "4111111111111111.25"),
+    *("order 4111111111111111", "IMEI 490154203237518", "EAN 4006381333931", "card sent at 1700000000004"),
+    *("2019 4111 1111 1111 1111 2020 2021", "4000 4100 4200 4500", "x4111111111111111", "44051401359"),
+    *("PESEL 44051401358", "sin 123456782", "390.533.447-06", "54362315K"),
     *("2026-12-31", "31.12.2026", "01/02/2026", "01.02.2026 10:30", "01.02.2026-03.02.2026", "1914-1918"),
     *("2026-01-02T03:04:05+01:00", "2026-01-02 03:04:05 +0100", "08.30-12.00", "20260102030405"),
     *("call me on 01.02.2026", "mobile 2019-2020", "phone costs 1 299 000", "1700000000"),
@@ -183,6 +206,25 @@ def test_nearly_all_generated_details_are_replaced():
     for kind, some in benchmark.planted(seed=0, count=2000).items():
         share = sum(one.is_replaced() for one in some) / len(some)
         assert share >= (0.97 if kind.startswith("phone") else 0.99), kind
+
+
+def test_generated_times_codes_and_measurements_are_no_accounts():
+    rng = random.Random(0)
+    kinds = (
+        lambda: rng.randrange(10**12, 2 * 10**12),  # milliseconds, microseconds and nanoseconds
+        lambda: rng.randrange(10**15, 2 * 10**15),
+        lambda: rng.randrange(10**18, 2 * 10**18),
+        lambda: (code := f"978{rng.randrange(10**9):09}") + ean.calc_check_digit(code),
+        lambda: (code := f"35{rng.randrange(10**12):012}") + luhn.calc_check_digit(code),  # a phone's IMEI
+        lambda: rng.random() * 10 ** rng.randrange(8),
+        lambda: uuid.UUID(int=rng.getrandbits(128)),
+        lambda: rng.randbytes(20).hex(),
+        lambda: " ".join(str(rng.randrange(1000, 10_000)) for _ in range(7)),
+        lambda: f"{rng.randrange(10**16):,}",
+    )
+    for make in kinds:
+        text = "\n".join(f"it is {make()} now" for _ in range(2000))
+        assert [text[start:end] for start, end in accounts.find(text)] == []
 
 
 def test_generated_sums_stay_sums():
@@ -305,6 +347,7 @@ COUNTS = [str(5 + 7 * at) for at in range(20)]
         ("column 3", NAMES, "people's names"),
         ("notes", ["none", "kim@example.org"], "e-mail addresses"),
         ("x", [one.phone for one in people(20)], "phone numbers"),
+        ("x", ["cash", "voucher", "card 4111 1111 1111 1111"], "account numbers"),
         ("Home Phone", NUMBERS, "phone numbers"),
         ("Kontonummer", NUMBERS, "account numbers"),
         ("customer_id", [f"C{at}" for at in range(20)], "account numbers"),

@@ -1,8 +1,8 @@
 """Keeps personal details out of what a model learns from a member's own files.
 
     rules.py           what a member has chosen to replace in its texts
-    replacing.py       replaces that, with the three finders below
-    emails.py, phone_numbers.py, keys.py
+    replacing.py       replaces that, with the finders below
+    emails.py, phone_numbers.py, keys.py, accounts.py, senders.py
     passwords.py       the keys that have no form of their own
     wording.py         tells prose and code from those
     phone_context.py   what the text around some digits says of them

@@ -8,10 +8,11 @@ import re
 import unicodedata
 from collections.abc import Callable, Sequence
 
-from p2ptrain.data.personal.replacing import EMAIL, KEY, PHONE, Replacer
+from p2ptrain.data.personal.accounts import is_card
+from p2ptrain.data.personal.replacing import ACCOUNT, EMAIL, KEY, PHONE, Replacer
 from p2ptrain.data.personal.rules import Rules
 
-NAMES, ADDRESSES, ACCOUNTS = "people's names", "addresses", "account numbers"
+NAMES, ADDRESSES, ACCOUNTS = "people's names", "addresses", ACCOUNT.plural
 
 FEW = 5
 """A column with no more values than these holds kinds of things, as `customer` may hold `new` and `old`."""
@@ -195,11 +196,11 @@ def _is_numbered(heading: str, cells: Sequence[str]) -> bool:
 
 def _by_cells(main_word: str, cells: Sequence[str], categories: Sequence[str]) -> str:
     replacer = Replacer(Rules(details=True))
-    if _are_mostly(cells, _ACCOUNT_FORM.fullmatch) or (len(cells) > FEW and all(map(_is_card, cells))):
+    if _are_mostly(cells, _ACCOUNT_FORM.fullmatch) or (len(cells) > FEW and all(map(is_card, cells))):
         return ACCOUNTS
     # One is enough here, since each category is sent as it stands.
     kinds = {detail.kind for one in categories for detail in replacer.details(one[:CELL_CHARS_MAX])}
-    if kind := next((one for one in (EMAIL, KEY, PHONE) if one in kinds), None):
+    if kind := next((one for one in (EMAIL, KEY, ACCOUNT, PHONE) if one in kinds), None):
         return kind.plural
     if _are_mostly(cells, lambda one: one[0] == "+" and any(replacer.details(one))):
         return PHONE.plural
@@ -220,14 +221,6 @@ def _digits(cell: str) -> int:
 def _is_code(cell: str) -> bool:
     """Return whether a cell is no measured number. A spreadsheet may have added `.0` to a code."""
     return not re.fullmatch(r"-?[\d ,']*[.,]\d*[1-9]\d*|-\d+", cell)
-
-
-def _is_card(cell: str) -> bool:
-    """Check the last digit of a payment card's number, by Luhn's rule."""
-    if not re.fullmatch("[0-9]{13,19}", cell):
-        return False
-    doubled = (sum(divmod(int(digit) * (1 + at % 2), 10)) for at, digit in enumerate(reversed(cell)))
-    return sum(doubled) % 10 == 0
 
 
 def _is_full_name(cell: str) -> bool:

@@ -61,9 +61,15 @@ _OTHER_DIGIT = re.compile(r"[^\D0-9]")
 _WIDE_SIGNS = str.maketrans("＋－（）", "+-()")
 
 
+def with_plain_digits(text: str) -> str:
+    """Return a text of the same length, with ASCII for the digits of other scripts."""
+    if text.isascii() or not _OTHER_DIGIT.search(text):
+        return text
+    return _OTHER_DIGIT.sub(lambda digit: str(int(digit[0])), text).translate(_WIDE_SIGNS)
+
+
 def find(text: str) -> Iterator[tuple[int, int]]:
-    if not text.isascii() and _OTHER_DIGIT.search(text):
-        text = _OTHER_DIGIT.sub(lambda digit: str(int(digit[0])), text).translate(_WIDE_SIGNS)
+    text = with_plain_digits(text)
     listed = 0  # the end of a number whose label also holds for the next in a list
     for run in _RUN.finditer(text):
         is_short = sum(map(str.isdigit, run[0])) < DIGITS_MIN

@@ -15,15 +15,23 @@ from p2ptrain.trainer import swarm_files
 
 FILE = "replacing"
 
-VERSION = 2
+VERSION = 3
 """Rises whenever the same rules would replace something else."""
 
 
 class Rules(Struct, frozen=True):
-    """`details` stands for e-mail addresses, phone numbers and keys. `words` are the member's own."""
+    """`details` stands for all that the finders recognise. `words` are the member's own.
+
+    secret: the key of the senders' pseudonyms. Without one, they keep their names.
+    """
 
     details: bool = False
     words: tuple[str, ...] = ()
+    secret: str = ""
+
+    @property
+    def renames(self) -> bool:
+        return self.details and bool(self.secret)
 
     def __bool__(self) -> bool:
         return self.details or bool(self.words)
@@ -31,7 +39,8 @@ class Rules(Struct, frozen=True):
     def __repr__(self) -> str:
         """Caches and the ledger know rules by this, so a new `VERSION` counts as a change of the text."""
         version = f", version={VERSION}" if self else ""
-        return f"Rules(details={self.details}, words={self.words}{version})"
+        secret = f", secret={self.secret}" if self.renames else ""
+        return f"Rules(details={self.details}, words={self.words}{secret}{version})"
 
 
 def read(folder: Path | None) -> Rules | None:

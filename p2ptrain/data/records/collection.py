@@ -15,8 +15,9 @@ import numpy as np
 from msgspec import Struct
 
 from p2ptrain.data.loaders.files import walk
-from p2ptrain.data.personal.replacing import Replacer
+from p2ptrain.data.personal.replacing import SENDER, Replacer
 from p2ptrain.data.personal.rules import Rules
+from p2ptrain.data.personal.senders import People, Renaming
 from p2ptrain.data.records import formats, record_files, selection
 from p2ptrain.data.records.cache import BYTES_MIN, PLAIN, cache_folder, encoded
 from p2ptrain.data.records.kinds import (
@@ -115,7 +116,7 @@ class Reader:
 class Contents(Struct):
     """`kinds` counts the records that are used. `digest` does not depend on how they were saved.
 
-    replaced: how many personal details each placeholder stands for.
+    replaced: how many personal details each placeholder stands for. people: the senders of all chats.
     """
 
     account: ReadingReport = msgspec.field(default_factory=ReadingReport)
@@ -123,6 +124,7 @@ class Contents(Struct):
     files: int = 0
     digest: str = ""
     replaced: dict[str, int] = {}
+    people: People = People()
 
     def count(self, kind: type) -> None:
         self.kinds[KINDS[kind]] = self.kinds.get(KINDS[kind], 0) + 1
@@ -223,6 +225,7 @@ class _Writer:
         self._places = places
         self._contents = Contents()
         self._replacer = Replacer(reader.replacing)
+        self._chats: dict[People, Renaming] = {}
         self.index = array("q")
         self.account = self._contents.account
         self._unknown: list[tuple[int, ConfigError]] = []
@@ -254,12 +257,22 @@ class _Writer:
         if sum(size for size, _ in self._unknown) > total / 4:  # more than a stray file of settings
             raise max(self._unknown, key=lambda one: one[0])[1]
         self._contents.digest = hashlib.sha256(self.index).hexdigest()[:32]
+        self._contents.people = people = People(
+            *(frozenset().union(*one) for one in zip(*self._chats, strict=True))
+        )
         self._contents.replaced = dict(self._replacer.counts)
+        if self._reader.replacing.renames:
+            self._contents.replaced[SENDER.placeholder] = len(people.names)
         return self._contents
 
-    def _stored(self, record: Record) -> bytes:
-        if self._reader.replacing:
-            record = with_texts(record, self._replacer.replaced)
+    def _stored(self, record: Record, people: People | None = None) -> bytes:
+        """`people` are those of the chat that a record is from."""
+        rules = self._reader.replacing
+        if people and people not in self._chats:
+            self._chats[people] = Renaming(people.pseudonyms(rules.secret), people.also_words)
+        if rules:
+            renaming = self._chats[people] if people and rules.renames else None
+            record = with_texts(record, partial(self._replacer.replaced, renaming=renaming))
         return self._reader.stored(record)
 
     def _split(self, named: int | None) -> int:
@@ -275,7 +288,7 @@ class _Writer:
             count += 1
             try:
                 record = reader.record(raw, prefix + place, self.account)
-                stored = self._stored(record)
+                stored = self._stored(record, raw.people if isinstance(raw, formats.Talk) else None)
                 if not self._add([stored], type(record), prefix + place, self._split(inner or split)):
                     raise BadRecordError("empty")
             except BadRecordError as error:

@@ -8,6 +8,7 @@ from functools import lru_cache
 from itertools import groupby
 from typing import Any, NamedTuple
 
+from p2ptrain.data.personal.senders import People
 from p2ptrain.data.records.kinds import BadRecordError, Completion, Conversation, Message, Record
 from p2ptrain.data.sources.cells import column_key
 from p2ptrain.data.sources.reading_report import ReadingReport, listed
@@ -55,9 +56,10 @@ class UnknownFormatError(BadRecordError):
 
 
 class Talk(NamedTuple):
-    """A stretch of a messenger's chat: each message's sender and text."""
+    """A stretch of a messenger's chat: each message's sender and text. `people` are those of all the chat."""
 
     messages: list[tuple[str, str]]
+    people: People
 
 
 class Format:

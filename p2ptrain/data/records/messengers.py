@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from p2ptrain.data.personal.senders import UNKNOWN, People
 from p2ptrain.data.records.formats import MESSAGES_MAX, ROLES, Talk
 from p2ptrain.data.records.kinds import Found
 from p2ptrain.data.sources.cells import column_key
@@ -72,12 +73,13 @@ def _message(raw: Any) -> Message:
     sender = raw[key]
     if isinstance(sender, dict):
         sender = sender.get("role") or sender.get("name") or sender.get("username")
-    sender, text = str(sender or "?")[:200], _joined(next((raw[one] for one in TEXTS if one in raw), ""))
+    sender, text = str(sender or UNKNOWN)[:200], _joined(next((raw[one] for one in TEXTS if one in raw), ""))
     if key == "sender_name":  # Facebook and Instagram write each byte of UTF-8 as a character
         with suppress(UnicodeError):
             sender, text = (one.encode("latin-1").decode() for one in (sender, text))
-    text = unicodedata.normalize("NFC", text).strip()  # its length decides where a chat is cut
-    return Message(sender, text, time if isinstance(time := raw.get("timestamp_ms"), int) else 0)
+    # A text's length decides where a chat is cut, and a name is looked for in the texts.
+    sender, text = (unicodedata.normalize("NFC", one) for one in (sender, text))
+    return Message(sender, text.strip(), time if isinstance(time := raw.get("timestamp_ms"), int) else 0)
 
 
 def _joined(text: Any) -> str:
@@ -95,9 +97,10 @@ def stretches(chats: Iterable[Chat], place: str, account: ReadingReport) -> Iter
             continue
         said = [one for one in messages if one.text]
         account.leave_out("message", "no text, as with a picture or a call", count=len(messages) - len(said))
+        people = People.of({one.sender for one in messages}, (one.text for one in said))
         stretch, chars, first = list[tuple[str, str]](), 0, 1
         for at, message in enumerate(sorted(said, key=lambda one: one.time), 1):
             stretch.append(message[:2])
             if (chars := chars + len(message.text)) >= STRETCH_CHARS or at == len(said):
-                yield f"{place} chat {number} message {first}", Talk(stretch), None
+                yield f"{place} chat {number} message {first}", Talk(stretch, people), None
                 stretch, chars, first = [], 0, at + 1

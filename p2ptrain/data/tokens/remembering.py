@@ -5,6 +5,7 @@ number of its record. The rules are those of `sources/dividing.py`, with one mor
 in a later stage, may be held out if its shingles show that it is no copy.
 """
 
+import re
 import secrets
 from bisect import bisect
 from collections.abc import Iterator
@@ -17,12 +18,14 @@ from msgspec.structs import replace
 
 from p2ptrain.data.loaders.files import walk
 from p2ptrain.data.loaders.images import cache_key
+from p2ptrain.data.personal.replacing import Replacer
 from p2ptrain.data.personal.rules import Rules
+from p2ptrain.data.personal.senders import Renaming
 from p2ptrain.data.records.collection import Collection
 from p2ptrain.data.records.kinds import END
 from p2ptrain.data.sources import dividing
 from p2ptrain.data.sources.ledger import CHANGED, NEW, Entries, Ledger, Passage
-from p2ptrain.data.sources.splits import TEST, TRAIN, VALIDATION
+from p2ptrain.data.sources.splits import TEST, TRAIN, VALIDATION, are_among, key_of
 from p2ptrain.data.tokens import held_out, shingles
 
 COPIED_SHARE = 0.3
@@ -63,6 +66,7 @@ def as_before(collection: Collection, units: Any) -> Earlier | None:
     entries = ledger.read()
     keys = collection.index()[:, 1]
     known = entries.splits_of(keys)
+    _follow_rules(collection, entries, known)
     spans = _held_out_spans(collection, entries, known)
     is_same_text = collection.source in entries.sources or not entries.sources
     if entries.is_stale or (is_same_text and entries.lacks_trained(keys)):
@@ -78,6 +82,35 @@ def as_before(collection: Collection, units: Any) -> Earlier | None:
         is_copy = shingles.shares_in(entries.shingles, collection.file, units[:, 0]) > COPIED_SHARE
         fixed[(fixed == NEW) & is_copy] = TRAIN
     return Earlier(units, fixed)
+
+
+def _follow_rules(collection: Collection, entries: Entries, known: Any) -> None:
+    """Replace in the held-out text what is replaced in the files now, so that it is found as it was.
+
+    A document that this makes `known` again gets its split there.
+    """
+    rules, people = collection.reader.replacing, collection.contents.people
+    replacer, new_names = Replacer(rules), people.pseudonyms(rules.secret)
+    if rules.renames:  # an own word may have replaced a part of a name
+        parts = {replacer.replaced(name): new for name, new in new_names.items()}
+        new_names |= {part: new for part, new in parts.items() if not re.fullmatch(r"\[\w+]", part)}
+    else:
+        new_names = {new: name for name, new in new_names.items()}
+    renaming, keys = Renaming(new_names, people.also_words), collection.index()[:, 1]
+    is_there = are_among(np.array([one.record for one in entries.passages], np.int64), np.sort(keys))
+    splits = {}
+    for at in np.flatnonzero(~is_there).tolist():
+        passage = entries.passages[at]
+        text = passage.text.decode(errors="surrogateescape")
+        passage = replace(
+            passage, text=replacer.replaced(text, "", renaming).encode(errors="surrogateescape")
+        )
+        if passage.is_whole:
+            passage = replace(passage, record=key_of(passage.text))
+            splits[passage.record] = passage.split
+        entries.passages[at] = passage
+    for at in np.flatnonzero((known == NEW) & np.isin(keys, list(splits))).tolist():
+        known[at] = splits[keys[at]]
 
 
 def _held_out_spans(collection: Collection, entries: Entries, known: Any) -> list[held_out.Span]:
