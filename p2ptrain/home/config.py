@@ -191,7 +191,7 @@ class _PrivacySettings(Struct, frozen=True, forbid_unknown_fields=True):
     """What is replaced in your own texts and chats before a model learns from them."""
 
     replace: Annotated[
-        bool, Meta(description="replace e-mail addresses, phone numbers and keys in your own texts")
+        bool, Meta(description="replace personal details, such as phone numbers, in your own texts")
     ] = True
     words: Annotated[
         tuple[Annotated[str, Meta(min_length=2, max_length=200)], ...],

@@ -18,7 +18,6 @@ import numpy as np
 from p2ptrain.data import base_model, kept, own_files, reader
 from p2ptrain.data.base_config import tokenizer_settings
 from p2ptrain.data.config import Config
-from p2ptrain.data.personal.replacing import Replacer
 from p2ptrain.data.personal.rules import Rules
 from p2ptrain.data.records import selection
 from p2ptrain.data.records.collection import Reader, collect
@@ -64,14 +63,6 @@ def enter(run: Run, cfg: Config) -> None:
         _enter_blocks(run, cfg, ledger)
     else:
         _enter_records(run, cfg, ledger)
-    if cfg.replacing and ledger.file.exists():
-        with ledger.changing() as entries:
-            entries.passages = list(map(partial(_replaced, Replacer(cfg.replacing)), entries.passages))
-
-
-def _replaced(replacer: Replacer, passage: Passage) -> Passage:
-    text = replacer.replaced(passage.text.decode(errors="ignore"))
-    return msgspec.structs.replace(passage, text=text.encode())
 
 
 def _way_of(run: Run) -> kept.Kept:

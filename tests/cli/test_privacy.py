@@ -142,7 +142,8 @@ def test_a_backup_has_the_rules_and_the_consent(writer, homes, tmp_path):
     assert writer.call("identity", "backup", tmp_path / "backup.zip").code == 0
     restored = homes("restored")
     assert restored.call("identity", "restore", tmp_path / "backup.zip").code == 0
-    assert rules.read(restored.folder.files) == rules.Rules(True, ("Mill Road",))
+    kept = rules.read(restored.folder.files)
+    assert (kept.details, kept.words, kept) == (True, ("Mill Road",), rules.read(writer.folder.files))
     assert "Mill Road" in restored.call("config", "get", "privacy.words").out, "or `start` would drop it"
     assert consent.is_given(restored.folder)
 

@@ -1,5 +1,6 @@
 """Turns the user's settings into a swarm's rules for replacing details in texts."""
 
+import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -10,7 +11,7 @@ from p2ptrain.data.personal import rules
 from p2ptrain.data.personal.rules import Rules
 from p2ptrain.home.config import load_config
 from p2ptrain.home.home import Home
-from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder, own_identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import durable
@@ -19,7 +20,9 @@ from p2ptrain.system import durable
 def chosen(home: Home) -> Rules:
     """Raises ConfigError, since the defaults lack the words that damaged settings may have."""
     settings = load_config(home.config).privacy
-    return Rules(settings.replace, settings.words)
+    # It follows from the key, so that pseudonyms are the same in every stage, and after a backup is restored.
+    secret = hashlib.sha256(b"pseudonyms " + own_identity(home).private_pem()).hexdigest()[:32]
+    return Rules(settings.replace, settings.words, secret)
 
 
 def begin(home: Home, manifest: Manifest, files: Path) -> None:

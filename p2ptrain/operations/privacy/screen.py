@@ -90,7 +90,7 @@ def _in_brief(found: Disclosure, manifest: Manifest, *, is_founder: bool) -> lis
     if is_founder and manifest.task_config.get("model") and not manifest.task_config.get("revision"):
         rows.append(("base model", f"they get {manifest.task_config['model']}, with its weights"))
     if manifest.task == "text" and not found.replaced:
-        rows.append(("replaced", "nothing: not even e-mail addresses, phone numbers and keys"))
+        rows.append(("replaced", "nothing: not even e-mail addresses, phone or account numbers and keys"))
     return [f"  {label:<12} {text}".replace("\0", " ") for label, text in rows]
 
 
