@@ -1,5 +1,7 @@
 """What belongs together is held out together, and nothing else is."""
 
+import shutil
+from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta
 from random import Random
@@ -10,14 +12,17 @@ from PIL import Image
 
 from p2ptrain.data.sources.ledger import Ledger
 from p2ptrain.data.sources.splits import SPLITS
+from p2ptrain.protocol.caveats import kinds_of, sentences_of
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.scorecard import TOO_GOOD
 from p2ptrain.tasks.pictures import bursts, index
 from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.config import SCORED_MAX
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.tasks.table.config import schema_of
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data.loader import BatchLoader
 from p2ptrain.trainer.weights.evaluate import mean_and_error
 from tests.own_files import own_cache, write_table  # noqa: F401
 from tests.tasks.changing_files import scene
@@ -314,3 +319,68 @@ def test_subfolders_can_be_the_groups_and_bursts_can_be_ignored(tmp_path):
     of_files = album(tmp_path / "shots", in_order)
     cfg = found(tmp_path / "off", pictures_task, tmp_path / "shots", groups=False)
     assert not are_apart(bursts_in(cfg, of_files))
+
+
+# -- only what is scored is held out ---------------------------------------------------------------------
+
+
+@pytest.fixture
+def few_scored(monkeypatch):
+    monkeypatch.setitem(SCORED_MAX, "validation", 12)
+    monkeypatch.setitem(SCORED_MAX, "test", 24)
+
+
+def sizes_in(cfg):
+    index._build_index.cache_clear()
+    return [len(pictures_task.data(cfg, split)) for split in SPLITS]
+
+
+@pytest.mark.usefixtures("few_scored")
+@pytest.mark.parametrize("data", ["own", "same", "shared"])
+def test_every_picture_is_trained_on_or_scored(tmp_path, data):
+    album(tmp_path / "photos", in_order, count=100, are_alike=False)
+    cfg = found(tmp_path, pictures_task, tmp_path / "photos", size=16, data=data)
+    assert sizes_in(cfg) == [364, 12, 24]
+    if data == "same":  # the founder of a stored swarm has signed its splits
+        assert Counter(one[2] for one in index.find_pictures(replace(cfg, holds_few=False)))["test"] > 35
+    if data == "own":
+        tested = set(pictures_task.data(cfg, "test")._files)
+        assert Counter(one.parent.name for one in tested) == {"a": 12, "b": 12}
+        album(tmp_path / "photos", in_order, count=150, are_alike=False)
+        assert sum(sizes_in(cfg)) == 600
+        assert tested < set(pictures_task.data(cfg, "test")._files)
+
+
+@pytest.mark.usefixtures("few_scored")
+def test_only_whole_bursts_are_given_up_and_ten_stay(tmp_path):
+    of_files = album(tmp_path / "photos", in_order, count=200, shots=2)
+    cfg = found(tmp_path, pictures_task, tmp_path / "photos", size=16)
+    assert are_apart(held := bursts_in(cfg, of_files))
+    assert (sum(sizes_in(cfg)), len(held[1]) >= 10, sizes_in(cfg)[2] <= 24) == (400, True, True)
+
+
+# -- shared data ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("count", [3, 30, 200])
+def test_a_shared_table_has_the_founders_caveats_and_groups_but_not_their_column(tmp_path, count):
+    own, shared = (
+        table_task.data(
+            table_of(tmp_path / one, "machine_id", visits(range(count), each=9), data=one), "test"
+        )
+        for one in ("own", "shared")
+    )
+    assert list(shared.caveats) == sentences_of(kinds_of(own.caveats))
+    assert bool(shared.caveats) == (count < 200)
+    if count > 3:
+        assert list(shared.groups) == own.groups.unique(return_inverse=True)[1].tolist()
+        stored = (tmp_path / "shared" / "files").glob("?" * 64)
+        assert not [one for one in stored if b"machine" in one.read_bytes()]
+
+
+def test_shared_pictures_have_the_founders_caveats_and_groups(tmp_path):
+    album(tmp_path / "photos", in_order)
+    cfg = found(tmp_path, pictures_task, tmp_path / "photos", size=16, data="shared")
+    shutil.rmtree(tmp_path / "photos")
+    tested = BatchLoader(pictures_task.data(cfg, "test"), torch.device("cpu"))
+    assert (kinds_of(tested.caveats), set(tested.groups.bincount().tolist())) == (("rough",), {4})

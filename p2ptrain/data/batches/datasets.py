@@ -14,7 +14,8 @@ from p2ptrain.data.batches.stream import ShardStream
 from p2ptrain.data.own_files import OwnFilesConfig
 from p2ptrain.data.shards.dealing import Decode, Rows
 from p2ptrain.data.storage import supply
-from p2ptrain.data.storage.index import Blob, load_index
+from p2ptrain.data.storage.index import ShardIndex, load_index
+from p2ptrain.protocol.caveats import sentences_of
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data.loader import Collate, Selection, Streamed
 from p2ptrain.trainer.process.messages import Setup
@@ -23,10 +24,12 @@ from p2ptrain.trainer.process.messages import Setup
 class HeldOutShard(Dataset[Any]):
     """The swarm's validation or test examples, fetched at their first use."""
 
-    def __init__(self, blob: Blob, decode: Decode, what: str) -> None:
-        self._blob = blob
+    def __init__(self, index: ShardIndex, split: str, decode: Decode) -> None:
+        self._blob = index.test if split == "test" else index.validation
         self._decode = decode
-        self._what = what
+        self._what = f"the swarm's {split} data"
+        self.caveats = tuple(sentences_of(index.caveats))
+        self.groups = index.groups if split == "test" and index.groups else None
 
     def __len__(self) -> int:
         return self._blob.examples
@@ -86,8 +89,5 @@ def dataset(
 def mixed(sources: Sequence[Source], split: str) -> Dataset[Any]:
     if split == "train":
         return ShardedData(*sources[0], others=sources[1:])
-    parts = [
-        HeldOutShard(index.test if split == "test" else index.validation, decode, f"the swarm's {split} data")
-        for index, decode, _ in sources
-    ]
+    parts = [HeldOutShard(index, split, decode) for index, decode, _ in sources]
     return parts[0] if len(parts) == 1 else HeldOutMixture(parts, [one.shards.weight for one in sources])

@@ -2,6 +2,7 @@
 
 import io
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -14,6 +15,7 @@ from p2ptrain.data.loaders.download import StderrProgress
 from p2ptrain.data.shards.dealing import Rows, deal
 from p2ptrain.data.storage import supply
 from p2ptrain.data.storage.index import Blob, ShardIndex
+from p2ptrain.protocol.caveats import kinds_of
 from p2ptrain.protocol.errors import ManifestError
 
 JPEG_QUALITY = 90
@@ -39,6 +41,12 @@ def build_index[T](
             if len(splits["train"]) >= PROGRESS_FROM and item_bytes > 1000:
                 progress.at(done)
     return ShardIndex(validation, test, tuple(shards))
+
+
+def with_caveats(index: ShardIndex, caveats: Sequence[str], test_groups: Any) -> ShardIndex:
+    """Add what every member's score needs. The founder's sentences may name columns that stay at home."""
+    groups = np.unique(test_groups, return_inverse=True)[1]
+    return msgspec.structs.replace(index, caveats=kinds_of(caveats), groups=tuple(groups.tolist()))
 
 
 def to_pixels(image: Image.Image) -> Tensor:

@@ -10,9 +10,9 @@
 6. Where the newest examples are tested, those that no longer are the newest are trained on.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -52,6 +52,7 @@ class Reading:
     given: the splits of which the user has given files. classes: a lasting number for each one's class.
     groups: takes the splits that are known so far, and returns the groups if there are any.
     is_by_time: the test data that was `found` is the newest.
+    held_max: by split, how many examples are scored. The surplus of a draw is trained on.
     """
 
     keys: Numbers
@@ -61,6 +62,7 @@ class Reading:
     classes: Any = None
     groups: Callable[[Numbers], Groups | None] = lambda _: None
     is_by_time: bool = False
+    held_max: Mapping[int, int] = field(default_factory=dict)
 
 
 class Division(NamedTuple):
@@ -88,6 +90,9 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
         if groups and entries.holds_groups:
             whole = grouping.drawn_whole(reading.found, groups, drawn, reading.classes)
         found = reading.found if whole is None else whole
+        units = groups.numbers if groups and whole is not None else reading.keys
+        for split in reading.held_max.keys() & drawn:
+            found = grouping.thinned(found, split, reading.held_max[split], units, reading.classes)
         if groups and whole is not None and entries.table and is_new.any():
             _follow_groups(fixed, groups, np.isin(found, (TRAIN, *drawn)), is_new, is_in_doubt=is_in_doubt)
         is_by_time = reading.is_by_time and whole is None
@@ -95,7 +100,6 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
             fixed = np.where(fixed == TEST, found, fixed)
         if is_in_doubt:
             fixed[(fixed == NEW) & _has_known_class(reading, entries)] = TRAIN
-        units = groups.numbers if groups and whole is not None else reading.keys
         splits, true = settled(found, fixed, drawn, units, reading.classes)
         if ledger and ((true != known).any() or not _is_entered(entries, reading)):
             _enter(entries, reading, splits, true, is_new)

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2ptrain.data.sources.splits import LEFT_OUT, SPLITS, TEST, TRAIN, VALIDATION, Numbers, spread
+from p2ptrain.data.sources.splits import GOLDEN, LEFT_OUT, SPLITS, TEST, TRAIN, VALIDATION, Numbers, spread
 
 GROUPS_MIN = 5
 """With fewer, most of the data would be held out. A user who names the groups needs only three."""
@@ -94,6 +94,26 @@ def drawn_whole(found: Numbers, groups: Groups, drawn: Sequence[int], classes: A
     result[free] = np.where(np.isin(splits, drawn), splits, TRAIN)[numbers]
     result[free[is_shared[numbers]][1::2]] = VALIDATION
     return result if np.isin(drawn, result).all() else None
+
+
+def thinned(found: Numbers, split: int, count_max: int, units: Numbers, classes: Any = None) -> Numbers:
+    """Return the splits with those `units` trained on that a split has no room for.
+
+    Every class keeps its share, and at least one unit if they all fit. Large units stay beyond the room while
+    they are few. So does one that is in another split too.
+    """
+    held = np.flatnonzero(found == split)
+    if len(held) <= count_max:
+        return found
+    numbers, firsts, sizes = np.unique(units[held], return_index=True, return_counts=True)
+    strata = np.zeros_like(numbers) if classes is None else classes[held[firsts]]
+    by_class = np.lexsort((firsts, strata))
+    ranks = np.arange(len(numbers)) - strata[by_class].searchsorted(strata[by_class])
+    is_shared = np.isin(numbers[by_class], units[(found != split) & (found != LEFT_OUT)])
+    order = by_class[np.lexsort((ranks * GOLDEN % 1, ~is_shared))]  # any first few are evenly spread
+    fitting = sizes[order].cumsum().searchsorted(count_max, "right")
+    surplus = numbers[order[max(int(fitting), TESTED_ENOUGH, int(is_shared.sum())) :]]
+    return np.where((found == split) & np.isin(units, surplus), TRAIN, found)
 
 
 def mixed_share(splits: Numbers, groups: Groups) -> float:

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import numpy as np
 from filelock import FileLock
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from p2ptrain.coordination.result import OTHER_DATA
@@ -67,6 +67,8 @@ class Entries(Struct):
     is_used: a trainer has read it, or may have. Until then, every reading is the first.
     serial, checksum: the number of times that it was written, and of all else. Both 0 means unchecked.
     is_stale: it may lack examples that were trained on, as in a backup. That ends with the next reading.
+    cohorts: the keys of the pictures that were summarised together; see `tasks/pictures/cohorts.py`.
+        While it is unset, the checksum leaves it out.
     """
 
     table: bytes = b""
@@ -84,6 +86,7 @@ class Entries(Struct):
     serial: int = 0
     checksum: int = 0
     is_stale: bool = False
+    cohorts: list[list[int]] | UnsetType = UNSET
 
     @property
     def known(self) -> Any:

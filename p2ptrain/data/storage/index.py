@@ -130,6 +130,8 @@ class ShardIndex(Struct, frozen=True):
     mix: the number of shards whose examples are shuffled together.
     others: the swarm's further sources. All other fields are of this one alone.
     name, weight: if there are several, what it is called, and its turns among their examples.
+    caveats: the kinds of those on the scores; see `protocol/caveats.py`.
+    groups: of each test example, if they were held out by groups.
     """
 
     validation: Blob
@@ -140,10 +142,14 @@ class ShardIndex(Struct, frozen=True):
     name: Annotated[str, Meta(max_length=200)] = ""
     weight: Annotated[int, Meta(ge=1, le=WEIGHTS)] = 1
     others: Annotated[tuple[ShardIndex, ...], Meta(max_length=SOURCES_MAX - 1)] = ()
+    caveats: Annotated[tuple[str, ...], Meta(max_length=100)] = ()
+    groups: tuple[Examples, ...] = ()
 
     def __post_init__(self) -> None:
         if bool(self.shards) == (self.hub is not None):
             raise ValueError("it needs exactly one source of shards")
+        if self.groups and len(self.groups) != self.test.examples:
+            raise ValueError("its groups are not those of its test data")
 
     @property
     def sources(self) -> tuple[ShardIndex, ...]:

@@ -10,6 +10,7 @@ Each file imports only those above it.
                 cells.py        the search for near points among many
                 likeness.py     thumbnails, and the edited copies that they show
                 bursts.py       the shots that belong together
+                cohorts.py      the pictures that enter and leave a summary together
                 index.py        each picture's class and split, from its folders
                 reading.py      a picture's pixels
 

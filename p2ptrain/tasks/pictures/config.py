@@ -16,6 +16,8 @@ from p2ptrain.trainer.task import Predicted, added_setting
 
 Colours = tuple[float, float, float]
 
+SCORED_MAX = {"validation": 256, "test": 2048}
+
 EDITION = 2
 RECOMMENDED = "--set model=timm/vit_small_patch14_dinov2.lvd142m --set size=224"
 
@@ -33,6 +35,7 @@ class Config(HasGroups, PretrainedConfig):
     classes: those of the founder's folders, one per line. Name others that members bring, with commas.
     start: the weights with which a later stage begins; see `p2ptrain swarm add`.
     edition: of the rules for pictures and their head; 2, or 1 if you name a `reader`.
+    holds_few: derived for `data=same`, whose members must agree to hold out only as many as are scored.
     """
 
     size: int = 0
@@ -47,6 +50,7 @@ class Config(HasGroups, PretrainedConfig):
     class_min: int = added_setting(CLASS_MIN)
     groups: str | int | bool = added_setting("")
     edition: int = added_setting(0)
+    holds_few: bool = added_setting(False)
 
     def __post_init__(self) -> None:
         super().__post_init__()

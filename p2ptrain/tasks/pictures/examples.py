@@ -16,18 +16,19 @@ from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.tasks.pictures.classes import compare
-from p2ptrain.tasks.pictures.config import Config, side_of
+from p2ptrain.tasks.pictures.config import SCORED_MAX, Config, side_of
 from p2ptrain.tasks.pictures.cutting import cut_of
-from p2ptrain.tasks.pictures.index import ImageIndex, album_of
+from p2ptrain.tasks.pictures.index import Album, ImageIndex, album_of
 from p2ptrain.tasks.pictures.reading import ImageFolder
 from p2ptrain.tasks.pictures.squares import load_picture
 
-VALIDATION_MAX, TEST_MAX = 256, 2048
+GROWTH_MAX = 2
+"""Own pictures that are added bring their share of held-out ones. So many times the usual are scored."""
 
 
-def share(cfg: Config, index: ImageIndex) -> Settings:
+def share(cfg: Config, album: Album) -> Settings:
     """Store the images as the model sees them. Their names and full size stay with the founder."""
-    side, cut = side_of(cfg), cut_of(cfg)
+    side, cut, unreadable = side_of(cfg), cut_of(cfg), set[Path]()
 
     def stored(file: Path) -> bytes:
         picture = load_picture(file, side)
@@ -42,10 +43,13 @@ def share(cfg: Config, index: ImageIndex) -> Settings:
                 pictures.append((stored(file), label))
             except ConfigError as error:
                 notify(f"left out: {error.message}")
+                unreadable.add(file)
         return msgspec.msgpack.encode(pictures), len(pictures)
 
-    splits = {split: examples_of(cfg, index, split) for split in ("train", "validation", "test")}
+    splits = {split: examples_of(cfg, album.pictures, split) for split in ("train", "validation", "test")}
     built = tensors.build_index(splits, tensors.JPEG_BYTES_PER_PIXEL * side * side, encode)
+    groups = [album.groups[file] for file, _ in splits["test"] if album.groups and file not in unreadable]
+    built = tensors.with_caveats(built, album.caveats, groups)
     return shared_data.settings_of(built) | (hub_files.settings_of(cfg.source) if cfg.source else {})
 
 
@@ -64,9 +68,10 @@ def data(cfg: Config, split: str) -> Dataset[Any]:
 
 
 def examples_of(cfg: Config, index: ImageIndex, split: str) -> list[tuple[Path, int]]:
-    """Return a split's files with their labels. A large held-out split is thinned."""
+    """Return a split's files with their labels. Held-out ones are thinned if there are too many."""
     numbers = {name.casefold(): number for number, name in enumerate(cfg.names)}
     found = [(file, name.casefold()) for file, name, role in index if split in (role, "all")]
     examples = [(file, numbers[name]) for file, name in found if name in numbers]
-    limit = {"validation": VALIDATION_MAX, "test": TEST_MAX}.get(split)
-    return examples[:: 1 + len(examples) // limit] if limit else examples
+    limit = SCORED_MAX.get(split, len(examples))
+    fits = len(examples) <= limit * (GROWTH_MAX if cfg.data == "own" else 1)
+    return examples if fits else examples[:: 1 + len(examples) // limit]

@@ -1,6 +1,7 @@
 """A picture model's head, as `trainer/head_solver.py` and the commands use it."""
 
-from collections.abc import Callable, Generator, Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Generator, Iterable
 from dataclasses import dataclass
 from functools import partial
 
@@ -8,11 +9,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
-from p2ptrain.protocol.types import BlobId
-from p2ptrain.tasks.pictures import classifier, solving, summary, trial
+from p2ptrain.data.sources.ledger import Ledger
+from p2ptrain.data.sources.reading_report import listed
+from p2ptrain.protocol.types import BlobId, plural
+from p2ptrain.tasks.pictures import classifier, cohorts, solving, summary, trial
 from p2ptrain.tasks.pictures.config import Config
 from p2ptrain.tasks.pictures.features import Extractor
 from p2ptrain.tasks.pictures.reading import ImageFolder
+from p2ptrain.trainer import activity
 
 MADE_UP, PATCHES = 8, 6
 """The number of made-up pictures, and the patches of colour along each side of them."""
@@ -24,15 +28,18 @@ class PictureHead:
 
     pictures: returns this member's training pictures.
     prepare: crops and normalises uint8 pictures of `side` pixels.
+    ledger: knows the summaries so far; None if this one is never sent.
     """
 
     cfg: Config
     pictures: Callable[[], ImageFolder]
     prepare: Callable[[Tensor], Tensor]
     side: int
+    ledger: Ledger | None
 
     def stamp(self) -> str:
-        return self.pictures().stamp()
+        self._choose(pictures := self.pictures())  # for its warning, also if no new summary is due
+        return pictures.stamp()
 
     def parameters(self, net: nn.Module) -> list[nn.Parameter]:
         return list(classifier.layer_of(net).parameters())
@@ -41,14 +48,45 @@ class PictureHead:
         return classifier.is_solvable(net, self.prepare(self._made_up()[:2]))
 
     def summarise(self, net: nn.Module) -> Generator[float, None, tuple[bytes, int] | None]:
-        pictures = self.pictures()
-        labels = pictures.labels.long()
-        # Small classes must not shape the scatter.
-        wanted = (labels.bincount()[labels] >= self.cfg.class_min).nonzero()[:, 0]
+        pictures, unusable = self.pictures(), set[int]()
+        wanted, choice = self._choose(pictures)
+        while True:
+            found, used = yield from self._summary(net, pictures, torch.tensor(wanted, dtype=torch.int64))
+            # A picture that could not be read has left, and a founder may have got company meanwhile.
+            unusable |= set(wanted) - used
+            before, (wanted, choice) = wanted, self._choose(pictures, unusable)
+            if wanted == before:
+                cohorts.store(self.ledger, choice.cohorts)
+                return found and (found.encode(), int(found.counts.sum()))
+
+    def _choose(
+        self, pictures: ImageFolder, unusable: Collection[int] = ()
+    ) -> tuple[list[int], cohorts.Choice]:
+        """Return the numbers of the pictures that a summary may have. Tell the user of the others."""
+        labels, least = pictures.labels.tolist(), self.cfg.class_min
+        numbers = {key: at for at, key in reversed([*enumerate(pictures.keys)]) if at not in unusable}
+        classes = {key: labels[at] for key, at in numbers.items()}
+        choice, sizes = cohorts.choose(cohorts.so_far(self.ledger), classes, least), Counter(labels)
+        left = [one for key, one in classes.items() if key not in choice.pictures and sizes[one] >= least]
+        names = listed(self.cfg.names[one] for one in sorted(set(left)))
+        warning = (
+            f"your summary leaves out {plural(len(left), 'picture')} of {names}: they enter and leave it at "
+            f"least {least} at a time, since the difference of two summaries would reveal fewer"
+        )
+        if self.ledger:
+            activity.warnings["cohorts"] = warning if left else ""
+        return sorted(numbers[key] for key in choice.pictures), choice
+
+    def _summary(
+        self, net: nn.Module, pictures: ImageFolder, wanted: Tensor
+    ) -> Generator[float, None, tuple[summary.Summary | None, set[int]]]:
+        """Also return the numbers of the pictures that are in it."""
+        labels, used = pictures.labels.long(), set[int]()
         for_trial = wanted[:: 1 + len(wanted) // trial.PICTURES_MAX]
         sums, kept = summary.Sums(*_shape(net)), []
         for done, numbers, features in self.extractor(net).batches(pictures, wanted.tolist()):
             sums.add(features, labels[numbers])
+            used.update(numbers[features.isfinite().all(1)].tolist())
             is_kept = torch.isin(numbers, for_trial)
             kept.append((numbers[is_kept], features[is_kept]))
             yield done
@@ -57,7 +95,7 @@ class PictureHead:
             numbers, features = map(torch.cat, zip(*kept, strict=True))
             groups = torch.tensor(pictures.groups)[numbers] if pictures.groups else numbers
             found = trial.with_trial(found, features, labels[numbers], groups)
-        return found and (found.encode(), int(found.counts.sum()))
+        return found, used
 
     def extractor(self, net: nn.Module) -> Extractor:
         cfg = self.cfg

@@ -21,9 +21,9 @@ from p2ptrain.data.sources.reading_report import ReadingReport, listed, notify
 from p2ptrain.data.sources.splits import TRAIN, split_named
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import clean
-from p2ptrain.tasks.pictures import bursts
+from p2ptrain.tasks.pictures import bursts, cohorts
 from p2ptrain.tasks.pictures.bursts import Shot
-from p2ptrain.tasks.pictures.config import Config, side_of
+from p2ptrain.tasks.pictures.config import SCORED_MAX, Config, side_of
 from p2ptrain.tasks.pictures.cutting import cut_of
 from p2ptrain.tasks.pictures.headers import Header, Headers
 from p2ptrain.tasks.pictures.likeness import Thumbnails
@@ -43,16 +43,20 @@ Folders = dict[Path, tuple[str, ...]]
 
 
 class Album(NamedTuple):
-    """A folder's pictures, their groups if they have any, and what whoever reads a score must know."""
+    """A folder's pictures, their groups if they have any, what whoever reads a score must know, and keys."""
 
     pictures: ImageIndex
     groups: dict[Path, int]
     caveats: tuple[str, ...]
+    keys: dict[Path, int]
 
 
 @dataclass(frozen=True)
 class Rules:
-    """How a folder is divided; see the settings. With `is_whole`, all of it is about to be scored."""
+    """How a folder is divided; see the settings. With `is_whole`, all of it is about to be scored.
+
+    class_min: 0 if the pictures are not summarised.
+    """
 
     by_name: bool = True
     ledger: Ledger | None = None
@@ -60,6 +64,8 @@ class Rules:
     holds_groups: bool = True
     is_whole: bool = False
     reads_phones: bool = True
+    holds_few: bool = True
+    class_min: int = 0
     square: Square | None = field(default=None, compare=False)  # it only saves time
 
 
@@ -153,11 +159,10 @@ def _build_index(root: Path, walked: tuple[str, ...], rules: Rules) -> Album:
             "; ".join([*account.lines()[:2], LAYOUT_HINT]),
         )
     account.show(f"read {len(paths):,} files: {splits.summary(found)}")
-    if division.groups is None:
-        return Album(index, {}, division.caveats)
-    if not rules.is_whole:
+    if division.groups and not rules.is_whole:
         notify(f"  {described(division.groups)}")
-    return Album(index, dict(zip(used, division.groups.numbers.tolist(), strict=True)), division.caveats)
+    groups = dict(zip(used, division.groups.numbers.tolist(), strict=True)) if division.groups else {}
+    return Album(index, groups, division.caveats, dict(zip(used, lasting.tolist(), strict=True)))
 
 
 def _divided(
@@ -186,7 +191,10 @@ def _divided(
     if rules.is_whole:
         division = Division(found, groups(np.zeros_like(found)), trained_among(lasting, rules.ledger))
     else:
-        reading = Reading(lasting, found, given, thumbnails.likeness, classes, groups)
+        if rules.ledger and rules.class_min:
+            cohorts.begin(rules.ledger, lasting.tolist(), classes.tolist(), rules.class_min)
+        held_max = {splits.SPLITS.index(name): one for name, one in SCORED_MAX.items() if rules.holds_few}
+        reading = Reading(lasting, found, given, thumbnails.likeness, classes, groups, held_max=held_max)
         division = divide(reading, rules.ledger, holds_groups=rules.holds_groups)
     thumbnails.save()
     tested = set(classes[division.splits == splits.TEST].tolist())
@@ -277,7 +285,9 @@ def find_pictures(cfg: Config, root: Path | None = None) -> ImageIndex:
 def rules_of(cfg: Config, *, is_whole: bool = False) -> Rules:
     groups = "none" if cfg.has_no_groups else str(cfg.groups or "both")
     reads_phones = is_whole or cfg.has_second_edition
-    return Rules(cfg.splits, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones)
+    usual = cfg.splits, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones
+    holds_few = cfg.data != "same" or cfg.holds_few or not cfg.schema
+    return Rules(*usual, holds_few, cfg.class_min if cfg.head != "trained" else 0)
 
 
 def album_of(

@@ -15,7 +15,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.summaries import FEATURES_MAX
 from p2ptrain.tasks.pictures.classes import class_settings, small_classes, small_warning
-from p2ptrain.tasks.pictures.config import EDITION, Config, Preprocessing
+from p2ptrain.tasks.pictures.config import EDITION, SCORED_MAX, Config, Preprocessing
 from p2ptrain.tasks.pictures.index import LAYOUT_HINT, ImageIndex, album_of, digest, has_classes
 from p2ptrain.tasks.pictures.pretrained import format_of
 from p2ptrain.trainer import swarm_files
@@ -31,7 +31,7 @@ def inspect(cfg: Config) -> Settings:
     root = hub_files.download_pictures(cfg.source, str(cfg.subset)) if cfg.source else folders.user_data()
     # A hopeless folder is refused before a download. Otherwise photos are decoded as the model needs them.
     early = _format(cfg) if has_classes(root) else {}
-    index, groups, caveats = album_of(cfg, root, read_as=replace(cfg, **early))
+    index, groups, caveats, _ = album = album_of(cfg, root, read_as=replace(cfg, **early))
     for caveat in caveats:
         notify(caveat)
     counts = Counter(name for _, name, _ in index)
@@ -45,6 +45,8 @@ def inspect(cfg: Config) -> Settings:
     detail(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
     found |= class_settings(names, size) | {"digest": digest(index) if cfg.data == "same" else ""}
     found |= cfg.pinned_groups("both", are_held=bool(groups))
+    if cfg.data == "same" and len(index) > min(SCORED_MAX.values()):
+        found["holds_few"] = True
     if cfg.head != "trained":
         found["head"] = _choose_head(replace(cfg, **found), index)
     rate = 3e-3 if cfg.freeze else TUNING_RATE if found.get("head") == "solved" else 3e-4
@@ -52,7 +54,7 @@ def inspect(cfg: Config) -> Settings:
     if cfg.data == SHARED:
         from p2ptrain.tasks.pictures.examples import share
 
-        found |= share(replace(cfg, **found), index)
+        found |= share(replace(cfg, **found), album)
     return found
 
 

@@ -25,18 +25,21 @@ def head(cfg: Config) -> PictureHead | None:
 
 def new_head(cfg: Config, split: str = "train") -> PictureHead:
     def pictures() -> ImageFolder:
-        index, groups, _ = album_of(cfg)
+        index, groups, _, keys = album_of(cfg)
         small = small_classes(cfg, index)
         activity.warnings["small classes"] = small_warning(cfg, small) if small else ""
         examples = examples_of(cfg, index, split)
         folder = ImageFolder(examples, side_of(cfg), cut_of(cfg), caches=not cfg.freeze)
         folder.groups = [groups[file] for file, _ in examples] if groups else None
+        folder.keys = [keys[file] for file, _ in examples]
         return folder
 
     def prepared(pixels: Tensor) -> Tensor:
         return prepare(cfg, (pixels, torch.zeros(len(pixels))), False)[0]
 
-    return PictureHead(cfg, pictures, prepared, side_of(cfg))
+    return PictureHead(
+        cfg, pictures, prepared, side_of(cfg), cfg.ledger("pictures") if split == "train" else None
+    )
 
 
 def solve_from_all(cfg: Config, net: nn.Module) -> bool:

@@ -33,6 +33,8 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
 
     groups: list[int] | None = None
     caveats: tuple[str, ...] = ()
+    keys: list[int]
+    """Of each picture, if they are to be summarised; see `headers.Header`."""
 
     def __init__(
         self, examples: list[tuple[Path, int]], side: int, cut: Cut | None = None, *, caches: bool = True
