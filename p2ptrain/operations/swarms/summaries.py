@@ -42,7 +42,7 @@ def what_a_summary_reveals(manifest: Manifest) -> list[str]:
         "members and the server keep a summary of your pictures, until `p2ptrain swarm summaries withdraw`",
         "it has the size of each class, its average look to the model, and the main ways in which they vary",
         "whoever has one of your pictures can guess, better than by chance, whether you used it",
-        "two of your summaries together show the average of the pictures that you added in between",
+        "two of your summaries together show the average of a batch of pictures that you added or removed",
         small,
     ]
 

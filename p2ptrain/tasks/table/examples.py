@@ -30,14 +30,15 @@ VALIDATION_MAX = 4096
 SHARED_TEST_BYTES_MAX = 10**7
 
 
-def share(rows: Rows) -> Settings:
+def share(rows: Rows, division: Division) -> Settings:
     """Store the values that the model sees. Other columns, such as names, stay with the founder."""
     chosen, rows = {split: _numbers(rows, split).tolist() for split in splits.SPLITS}, rows[:, :-1]
     chosen["test"] = chosen["test"][:: 1 + len(chosen["test"]) * rows[0].nbytes // SHARED_TEST_BYTES_MAX]
     index = tensors.build_index(
         chosen, rows[0].nbytes, lambda at: (tensors.rows_to_bytes(rows[list(at)]), len(at))
     )
-    return shared_data.settings_of(index)
+    groups = division.groups.numbers[chosen["test"]] if division.groups else ()
+    return shared_data.settings_of(tensors.with_caveats(index, division.caveats, groups))
 
 
 def data(cfg: Config, split: str) -> Dataset[Any]:

@@ -42,7 +42,7 @@ def inspect(cfg: Config) -> Settings:
     if cfg.data == SHARED:
         from p2ptrain.tasks.table.examples import share  # it needs torch, as the plan of such a run does
 
-        shared = share(rows)
+        shared = share(rows, division)
     shared |= hub_files.settings_of(cfg.source) if cfg.source else {}
     settings = (
         shared
