@@ -15,7 +15,7 @@ from torch import nn
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.system import durable, portable
+from p2ptrain.system import durable, hub_client, portable
 from p2ptrain.trainer import export_files, older_libraries
 from p2ptrain.trainer.evaluation import Evaluation
 from p2ptrain.trainer.libraries import require
@@ -188,7 +188,10 @@ class LoopResult:
                     "only adapters of a named causal language model can be merged or tried", fix
                 )
             name = config.base_model_name_or_path
-            base = transformers.AutoModelForCausalLM.from_pretrained(name, revision=config.revision, **safe)
+            with hub_client.model_in_cache(name, config.revision or ""):  # the user's script has named it
+                base = transformers.AutoModelForCausalLM.from_pretrained(
+                    name, revision=config.revision, **safe
+                )
             return library.PeftModel.from_pretrained(base, folder), tokenizer
 
     def _tensors(self) -> dict[str, Any]:
