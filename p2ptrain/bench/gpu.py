@@ -100,7 +100,7 @@ def measure(
 
 def _hardware(workload: TextWorkload) -> Hardware:
     """Return this device as a plan sees it, with no more memory than the GPU that plans assume."""
-    here = this_computer(Setup(task="", device=workload.device, precision=workload.precision))
+    here = this_computer(replace(Setup(task=""), device=workload.device, precision=workload.precision))
     release_gpu_memory()
     room_bytes = min(here.room_bytes, named_card(group.CARD).room_bytes)
     with suppress(ConfigError):

@@ -1,6 +1,7 @@
 """Recommends an open model to continue, and whether to train all of its weights."""
 
 from collections.abc import Callable
+from functools import cache
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -70,7 +71,8 @@ TOKENS_PER_VALUE = 20
 size. At 48, twice the rank closed nearly half of the gap to all weights (measured on a tiny model)."""
 
 ALL_WEIGHTS_FROM = 3.0
-"""Tokens for each parameter. In equal time, adapters were better at 1, and all weights at 10 (measured)."""
+"""Tokens for each parameter. In equal time, adapters were a little better at 1. At 10, all weights beat even
+those of a base three times as large (measured on tiny models)."""
 
 GENERAL_TEXT = "fineweb-edu"
 GENERAL_SHARE = 0.1
@@ -113,27 +115,37 @@ class Recommendation(Struct, frozen=True):
 
 
 def choose(hardware: Hardware, read: Callable[[Base], Text], available_s: Seconds) -> Choice | None:
-    """Return the largest base that fits and that the hours suffice for. A CPU gets only the smallest.
+    """Return all weights of a base if the run is long enough for them to win, or else adapters."""
+    # The bases of a family have one tokeniser.
+    read_once = cache(lambda vocabulary: read(next(one for one in BASES if one.vocabulary == vocabulary)))
+    for lora in (0, RANK):
+        choice, tokens = _largest(hardware, lora, lambda base: read_once(base.vocabulary), available_s)
+        if choice and lora:
+            return _with_rank(choice, hardware, tokens)
+        if choice and tokens >= ALL_WEIGHTS_FROM * choice.model.parameters:
+            return choice
+    return None
 
-    They suffice if it reads the text twice, or as many tokens as a model of its size needs from scratch.
+
+def _largest(
+    hardware: Hardware, lora: int, read: Callable[[Base], Text], available_s: Seconds
+) -> tuple[Choice | None, float]:
+    """Return the largest base that fits and that the hours suffice for, and the tokens that it would train.
+
+    They suffice if it reads the text twice, or as many tokens as its size needs from scratch. A CPU gets only
+    the smallest.
     """
     context = GROUP_CONTEXT if hardware.is_gpu else TUNING_CONTEXT
-    texts: dict[int, Text] = {}  # the bases of a family have one tokeniser
     for base in reversed(BASES if hardware.is_gpu else BASES[:1]):
-        for lora in (0, RANK):
-            if hardware.layout(base.footprint(lora, context), 1) is None:
-                continue
-            text = texts[base.vocabulary] = texts.get(base.vocabulary) or read(base)
-            model = base.footprint(lora, context, text.new_tokens)
-            once = text.amount.text_bytes / text.amount.token_bytes / (1 - GENERAL_SHARE)
-            tokens = min(TUNING_EPOCHS * once, available_s / token_s(model, hardware))
-            if tokens < min(PASSES_MIN * once, TOKENS_PER_PARAMETER_MIN * model.parameters):
-                continue
-            if lora:
-                return _with_rank(Choice(base, lora, text, model), hardware, tokens)
-            if tokens >= ALL_WEIGHTS_FROM * model.parameters:
-                return Choice(base, lora, text, model)
-    return None
+        if hardware.layout(base.footprint(lora, context), 1) is None:
+            continue
+        text = read(base)
+        model = base.footprint(lora, context, text.new_tokens)
+        once = text.amount.text_bytes / text.amount.token_bytes / (1 - GENERAL_SHARE)
+        tokens = min(TUNING_EPOCHS * once, available_s / token_s(model, hardware))
+        if tokens >= min(PASSES_MIN * once, TOKENS_PER_PARAMETER_MIN * model.parameters):
+            return Choice(base, lora, text, model), tokens
+    return None, 0.0
 
 
 def _with_rank(choice: Choice, hardware: Hardware, tokens: float) -> Choice:

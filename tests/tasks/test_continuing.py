@@ -2,18 +2,21 @@
 
 import pytest
 import torch
+from msgspec.structs import replace
 from tokenizers import Tokenizer
 from torch.nn.functional import cross_entropy
 
 from p2ptrain.data import vocabulary
+from p2ptrain.data.storage.hub import SHORT_NAMES
 from p2ptrain.data.tokens import extension
 from p2ptrain.models import start
-from p2ptrain.planning import bases, continuing, footprint
+from p2ptrain.planning import bases, continuing, footprint, plan
+from p2ptrain.planning.group import Group
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.planning.text import Amount
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.tasks import text
 from p2ptrain.trainer.libraries import require
@@ -118,16 +121,40 @@ def test_a_longer_run_gets_larger_steps_and_more_warm_up(tmp_path):
     [
         ("RTX 4060", 14e6, ("Qwen/Qwen3-1.7B-Base", 64)),
         ("RTX 4060", 140e6, ("Qwen/Qwen3-1.7B-Base", 64)),
-        ("RTX 4060", 1.4e9, ("Qwen/Qwen3-1.7B-Base", 96)),
-        ("RTX 4060", 2.5e9, ("Qwen/Qwen3-0.6B-Base", 256)),
-        ("RTX 4060", 8e9, ("HuggingFaceTB/SmolLM2-135M", 0)),
+        ("RTX 4060", 5.3e8, ("Qwen/Qwen3-1.7B-Base", 96)),
+        ("RTX 4060", 1.4e9, ("Qwen/Qwen3-0.6B-Base", 0)),
+        ("RTX 4060", 2.5e9, ("Qwen/Qwen3-0.6B-Base", 0)),
+        ("RTX 4060", 1e11, ("Qwen/Qwen3-0.6B-Base", 0)),
+        ("RTX 4090", 14e6, ("Qwen/Qwen3-1.7B-Base", 64)),
         ("RTX 4090", 12e9, ("Qwen/Qwen3-0.6B-Base", 0)),
-        ("RTX 4060", 1e11, None),
+        ("RTX 4090", 3e9, ("Qwen/Qwen3-1.7B-Base", 0)),
     ],
 )
 def test_the_base_is_the_largest_that_fits_the_gpu_and_the_hours(card, tokens, expected):
     choice = bases.choose(named_card(card), lambda _: bases.Text(Amount(4 * tokens, 4)), FORTNIGHT_S)
     assert (choice and (choice.base.name, choice.lora)) == expected
+
+
+def test_hours_that_suffice_for_no_base_get_none():
+    assert bases.choose(named_card("RTX 4060"), lambda _: bases.Text(Amount(1e11, 4)), 3600.0) is None
+
+
+@pytest.mark.parametrize(
+    ("source", "is_offered"),
+    [("hf://datasets/us/georgian@1234/data", True), (SHORT_NAMES["fineweb-edu"], False)],
+)
+def test_a_text_that_fills_the_hours_is_offered_a_base_unless_bases_have_read_it(
+    source, is_offered, monkeypatch
+):
+    monkeypatch.setattr(bases, "counted", lambda *_: None)
+    settings = {"data": "shared", "source": source, "size": "350m", "context": 1024, "batch_size": 64}
+    scratch = Manifest(name="x", task="text", task_config=settings, tokens=10**10)
+    scratch = replace(scratch, plan=Plan(parameters=35 * 10**7, device="", step_s=7.0))
+    wishes = plan.Wishes(group=Group(12), has_strategy=False)
+    found = plan._recommended(scratch, scratch, None, Amount(4e10, 4), named_card("RTX 4060"), wishes)
+    assert (found and (found.model, found.lora, found.is_text_short)) == (
+        ("Qwen/Qwen3-0.6B-Base", 0, False) if is_offered else None
+    )
 
 
 def test_a_base_is_counted_as_its_config_would_be(tmp_path):

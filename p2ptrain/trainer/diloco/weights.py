@@ -75,6 +75,8 @@ class SharedWeights:
         self._label = b""
         self._usual_rms = 0.0
         self._applying: list[int] = []
+        self._shared: list[Values] = []
+        self._velocity: list[Bits] = []
         self._hold([], [])
         if saved:
             count = (len(saved) - 1) // 2

@@ -101,7 +101,7 @@ class SmallStateOptimizer(optim.Optimizer):
 
 
 def _cut(tensor: Tensor, count: int) -> tuple[Tensor, ...]:
-    rows = torch.atleast_1d(tensor)
+    rows = tensor if tensor.ndim else tensor[None]
     size = -(-len(rows) // count) or 1
     return torch.split(rows, size + -size % ALIGNMENT * (rows.ndim == 1))
 

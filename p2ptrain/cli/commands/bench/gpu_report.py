@@ -101,7 +101,7 @@ def _train(
 
             device = choose_all(training.device)[0]
             own = {"device": str(device), "precision": training.precision, "no_compile": not training.compile}
-            workload = TextWorkload(data=None, strategy=None, members=1, rounds=1, **options, **own)
+            workload = TextWorkload(data=None, strategy=None, members=1, rounds=1, **options | own)
             with tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
                 figures = benchmark.measure(
                     Path(folder), workload, began, show, lambda what: setattr(activity, "what", what)
