@@ -83,7 +83,7 @@ def continuing() -> Rows:
     titles = {
         "untouched": "SmolLM2-135M, untouched",
         "scratch": "`1m` from scratch",
-        "continued": "SmolLM2-135M, continued as recommended",
+        "continued": "SmolLM2-135M, continued",
     }
     yield "model", "bits per byte on unseen Georgian", "bits per byte on unseen English"
     for name, title in titles.items():

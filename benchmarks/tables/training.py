@@ -1,5 +1,6 @@
 """Tables of training on one computer."""
 
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -57,6 +58,32 @@ def lean_step() -> Rows:
     yield "step", "validation loss in three runs"
     for name, title in {"plain": "plain, in f32", "lean": "lean, in bf16"}.items():
         yield title, mean_and_span(run[name], 3)
+
+
+@table
+def small_state() -> Rows:
+    run = latest("training.lean_step", "state")[-1]
+    yield "training", "members", "test loss of d384a5a1", "with the small state", "difference"
+    for name, ours in run["ours"].items():
+        other, ours = fmean(run["other"][name]), fmean(ours)
+        yield *name.split(", "), f"{other:.4f}", f"{ours:.4f}", f"{100 * (ours / other - 1):+.2f} %"
+
+
+@table
+def all_weights() -> Rows:
+    runs = {(one["way"], one["length"]): one for one in stored("training.all_weights") if "length" in one}
+    lengths = sorted({length for _, length in runs})
+    yield "trained; tokens for each parameter", *(f"{length:g}" for length in lengths)
+    for way in sorted({way for way, _ in runs}):
+        yield way, *(f"{runs[way, at]['test']:.3f} ({runs[way, at]['general']:.2f})" for at in lengths)
+
+
+@table
+def main_job() -> Rows:
+    run = stored("daemons.main_job")[-1]
+    yield "member", "steps", "how a step is taken", "test loss", "hash of its export"
+    for number, (one, digest) in enumerate(zip(run["members"], run["hashes"], strict=True), 1):
+        yield number, one["steps"], one["tuned"], one["test_loss"], digest
 
 
 @table

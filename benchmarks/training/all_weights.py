@@ -1,11 +1,10 @@
 """Continues small bases on another language: all weights against adapters, for equal time on an 8 GB GPU.
 
-    python -m benchmarks.training.all_weights general.jsonl language.jsonl small large scratch
+    python -m benchmarks.training.all_weights general.jsonl language.jsonl small large
 
-Both files have a `text` on each line. The models stand in for Qwen3-0.6B, Qwen3-1.7B and `350m`, at about a
-two-hundredth of their size. Each way gets the tokens that the plan counts for it in the same time, and its
-own best learning rate. A base has seen the language in 1 % of its text. It takes a GPU some minutes.
-Without one, all is smaller still, and takes an hour.
+Both files have a `text` on each line. The bases stand in for Qwen3-0.6B and Qwen3-1.7B, and have seen the
+language in 1 % of their text. Each way gets the tokens that the plan counts for it in the same time, and its
+own best learning rate. On a GPU, the bases are larger.
 """
 
 import json
@@ -13,7 +12,7 @@ import random
 from collections.abc import Callable
 from copy import deepcopy
 from functools import cache
-from math import log2, sqrt
+from math import log2
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,15 +26,14 @@ from torch.nn.functional import cross_entropy
 from benchmarks.store import store
 from p2ptrain.models.gpt import Llama, LlamaSize
 from p2ptrain.models.token_rows import RATE_PER_WEIGHT
-from p2ptrain.trainer.training import muon
 
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 if DEVICE.type == "cuda":
     CONTEXT, GENERAL_TOKENS, OWN_TOKENS, BASE_TOKENS, BASE_BATCH = 256, 4096, 2048, 120e6, 128
-    SIZES = {"small": (192, 4), "large": (384, 4), "scratch": (128, 5)}  # the width and the layers
+    SIZES = {"small": (192, 4), "large": (384, 4)}  # the width and the layers
 else:
     CONTEXT, GENERAL_TOKENS, OWN_TOKENS, BASE_TOKENS, BASE_BATCH = 64, 512, 384, 3e6, 32
-    SIZES = {"small": (64, 2), "large": (128, 2), "scratch": (64, 1)}
+    SIZES = {"small": (64, 2), "large": (128, 2)}
 
 HELD_WINDOWS = 1024
 
@@ -47,7 +45,6 @@ class Way(NamedTuple):
     """speed: its tokens for each that all weights of Qwen3-0.6B get, as counted for an RTX 4060."""
 
     name: str
-    optimizer: str
     rank: int
     speed: float
     first_rate: float
@@ -55,11 +52,10 @@ class Way(NamedTuple):
 
 WAYS = {
     "small": (
-        Way("all weights", "adamw", 0, 1.0, 2e-3),
-        Way("adapters", "adamw", SIZES["small"][0] * 256 // 1024, 1.3, 4e-3),
+        Way("all weights", 0, 1.0, 2e-3),
+        Way("adapters", SIZES["small"][0] * 256 // 1024, 1.3, 4e-3),
     ),
-    "large": (Way("adapters of a larger base", "adamw", SIZES["large"][0] * 256 // 2048, 0.48, 4e-3),),
-    "scratch": (Way("from scratch", "muon", 0, 3.4, 8e-3),),
+    "large": (Way("adapters of a larger base", SIZES["large"][0] * 256 // 2048, 0.48, 4e-3),),
 }
 """The ranks are the largest that fit 8 GB, in proportion to the width."""
 
@@ -140,24 +136,6 @@ def score(net: nn.Module, windows: Tensor) -> float:
     return round(float(sum(loss_of(net, part).detach() * len(part) for part in parts)) / len(windows), 4)
 
 
-def muon_step(matrices: list[nn.Parameter], rate: Tensor) -> Callable[[], None]:
-    """The product's quick Muon, with its rate on the device, so that a CUDA graph can hold it."""
-    shapes = dict.fromkeys(one.shape for one in matrices)
-    groups = [[one for one in matrices if one.shape == shape] for shape in shapes]
-    means = [torch.zeros_like(torch.stack(alike)) for alike in groups]
-
-    def step() -> None:
-        for alike, mean in zip(groups, means, strict=True):
-            gradient = torch.stack([one.grad for one in alike])
-            mean.lerp_(gradient, 1 - muon.MUON_MOMENTUM)
-            ahead = mean.lerp(gradient, (1 + muon.QUICK_LEAD) * (1 - muon.MUON_MOMENTUM))
-            updates = muon.orthogonalised(ahead.bfloat16() if ahead.is_cuda else ahead).float()
-            updates = updates * muon.RMS * sqrt(max(alike[0].shape)) + 0.05 * torch.stack(alike)
-            torch._foreach_sub_(alike, list((rate * updates).contiguous()))
-
-    return step
-
-
 def train(net: Llama, windows: Tensor, batch: int, way: Way, peak: float, *, continues: bool) -> None:
     steps = len(windows) // batch
     at = torch.arange(steps, device=DEVICE)
@@ -165,14 +143,10 @@ def train(net: Llama, windows: Tensor, batch: int, way: Way, peak: float, *, con
     now = torch.zeros(1, dtype=torch.int64, device=DEVICE)
     rate = torch.zeros((), device=DEVICE)
     trained = [one for one in net.parameters() if one.requires_grad]
-    hidden = muon.muon_groups(net)[1]["params"] if way.optimizer == "muon" else []
-    others = [one for one in trained if not any(one is other for other in hidden)]
-    adam = torch.optim.AdamW(others, rate, fused=True, capturable=DEVICE.type == "cuda")
-    with torch.no_grad():
-        move_hidden = muon_step(hidden, rate)
+    adam = torch.optim.AdamW(trained, rate, fused=True, capturable=DEVICE.type == "cuda")
 
     table = net.lm_head.weight
-    factors = torch.full([len(table), 1], muon.QUICK_ADAM_RATE if hidden else 1.0, device=DEVICE)
+    factors = torch.ones(len(table), 1, device=DEVICE)
     if continues:  # as `token_rows.py` treats old and new tokens
         factors[:GENERAL_TOKENS] *= not way.rank
         factors[GENERAL_TOKENS:].clamp_(min=RATE_PER_WEIGHT * float(table.detach().std()) / peak)
@@ -187,7 +161,6 @@ def train(net: Llama, windows: Tensor, batch: int, way: Way, peak: float, *, con
             before = table.clone()
             adam.step()
             table.lerp_(before, 1 - factors)
-            move_hidden()
             now.add_(1)
 
     step()
@@ -223,20 +196,19 @@ def tuned(run: Callable[[float], dict[str, float]], rate: float) -> dict[str, fl
 def compare(name: str, general: Text, own: Text, base_tokens: float, lengths: list[float]) -> None:
     base = new_model(name)
     known = len(own.train) // 25
-    if continues := name != "scratch":
-        windows = mixed(general.train, own.train[:known], 0.01, int(base_tokens) // CONTEXT)
-        train(base, windows, BASE_BATCH, Way("base", "adamw", 0, 1.0, 0.0), 3e-3, continues=False)
-        store({"way": f"{name} base", "test": score(base, own.test), "general": score(base, general.test)})
+    windows = mixed(general.train, own.train[:known], 0.01, int(base_tokens) // CONTEXT)
+    train(base, windows, BASE_BATCH, Way("base", 0, 1.0, 0.0), 3e-3, continues=False)
+    store({"way": f"{name} base", "test": score(base, own.test), "general": score(base, general.test)})
     rates = {way: way.first_rate for way in WAYS[name]}
     for length in lengths:
         for way in WAYS[name]:
             tokens = way.speed * length * new_model("small").size.parameters
-            windows = mixed(own.train[known:], general.train, 0.1 * continues, int(tokens) // CONTEXT)
+            windows = mixed(own.train[known:], general.train, 0.1, int(tokens) // CONTEXT)
             batch = max(2, 2 ** round(log2(tokens) / 2 + 0.5) // CONTEXT)
 
             def run(rate: float, way: Way = way, windows: Tensor = windows, batch: int = batch) -> dict:
                 net = with_adapters(deepcopy(base), way.rank) if way.rank else deepcopy(base)
-                train(net, windows, batch, way, rate, continues=continues)
+                train(net, windows, batch, way, rate, continues=True)
                 texts = {"validation": own.validation, "test": own.test, "general": general.test}
                 found = {"rate": rate} | {key: score(net, one) for key, one in texts.items()}
                 click.echo(f"{way.name}, {len(windows)} windows: {found}", err=True)

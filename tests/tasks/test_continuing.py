@@ -143,9 +143,7 @@ def test_hours_that_suffice_for_no_base_get_none():
     ("source", "is_offered"),
     [("hf://datasets/us/georgian@1234/data", True), (SHORT_NAMES["fineweb-edu"], False)],
 )
-def test_a_text_that_fills_the_hours_is_offered_a_base_unless_bases_have_read_it(
-    source, is_offered, monkeypatch
-):
+def test_a_long_text_is_offered_a_base_unless_bases_have_read_it(source, is_offered, monkeypatch):
     monkeypatch.setattr(bases, "counted", lambda *_: None)
     settings = {"data": "shared", "source": source, "size": "350m", "context": 1024, "batch_size": 64}
     scratch = Manifest(name="x", task="text", task_config=settings, tokens=10**10)
