@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 from filelock import FileLock
 from msgspec import UNSET, Struct, UnsetType
-from msgspec.structs import replace
+from msgspec.structs import asdict
 
 from p2ptrain.coordination.result import OTHER_DATA
 from p2ptrain.data.sources.reading_report import notify
@@ -130,7 +130,9 @@ class Entries(Struct):
         self.table = known[~is_gone].tobytes()
 
     def summed(self) -> int:
-        return zlib.crc32(msgspec.msgpack.encode(replace(self, checksum=0)))
+        """A struct's encoding has a longer header from 16 fields on, also if some are unset."""
+        given = {name: one for name, one in asdict(self).items() if one is not UNSET}
+        return zlib.crc32(msgspec.msgpack.encode(given | {"checksum": 0}))
 
 
 def only_consult(files: Path, checkpoint: Path | None) -> None:
