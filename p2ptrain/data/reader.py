@@ -102,7 +102,11 @@ def _texts(collection: Collection) -> dict[str, documents.Text]:
 def _examples(cfg: Config, collection: Collection, context_max: int = CONTEXT_MAX) -> Examples:
     name = cache_key(cfg.base, cfg.schema, cfg.template or cfg.chat_format, cfg.train_on)
     encoder = vocabulary.chat_encoder(cfg)
-    found = Examples(collection, encoder, name, cfg.context, context_max, memorises=cfg.memorise)
+    as_written = None
+    if cfg.data == "own" and collection.contents.replaced:
+        as_written = partial(collect, folders.user_data(), cfg.record_reader)
+    limits = cfg.context, context_max
+    found = Examples(collection, encoder, name, *limits, memorises=cfg.memorise, as_written=as_written)
     title = "{:,} examples for training, {:,} for validation, {:,} for testing".format(
         *map(len, found.spans.values())
     )

@@ -356,3 +356,21 @@ def test_a_chat_keeps_its_held_out_text_when_its_senders_get_their_names_back(tm
         found.append(re.findall(r"m\d+x", tested))
         assert ("Ben" in tested) != replaces
     assert found[0] == found[1]
+
+
+def test_short_conversations_keep_their_splits_when_their_accounts_are_replaced(tmp_path):
+    random = Random(0)
+    chats = [{"messages": talk(f"m{at}x {details.bank_account(random)}", "ok")} for at in range(400)]
+    write_records(tmp_path / "chats.jsonl", chats)
+    member = Member(
+        tmp_path, text, tmp_path / "chats.jsonl", model=save_model(tmp_path / "m", template=CHATML)
+    )
+    tokenizer = vocabulary.text_encoder(member.cfg).tokenizer
+
+    def read():
+        found = [[tokenizer.decode(one["input_ids"].tolist()) for one in member.data(at)] for at in SPLITS]
+        return [re.findall(r"m\d+x", "".join(one)) for one in found], "[account]" in found[-1][0]
+
+    before, _ = read()
+    (member.files / rules.FILE).write_text('{"details":true}')
+    assert read() == read() == (before, True)

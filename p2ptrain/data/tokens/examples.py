@@ -4,7 +4,7 @@ Tokens are stored as int32, with the bits of an untrained one inverted.
 """
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, groupby
@@ -22,7 +22,7 @@ from p2ptrain.data.records.collection import Collection
 from p2ptrain.data.records.kinds import TYPED, BadRecordError, from_bytes
 from p2ptrain.data.records.plain import as_document
 from p2ptrain.data.sources import copies, dividing, splits
-from p2ptrain.data.sources.ledger import Ledger
+from p2ptrain.data.sources.ledger import NEW, Ledger
 from p2ptrain.data.sources.reading_report import ReadingReport, detail
 from p2ptrain.data.tokens import shingles
 from p2ptrain.data.tokens.corpus import BLOCK_BYTES_MAX
@@ -113,7 +113,7 @@ class Examples:
     """A collection's examples. `name` identifies the encoder. A `context` of 0 is chosen, up to `limit`.
 
     With `memorises`, a small file is learnt whole, apart from splits that the user has named. Its trained
-    examples then stand in for the held-out ones.
+    examples then stand in for the held-out ones. `as_written` returns the collection with nothing replaced.
 
     Attributes:
         is_memorised: whether that is so.
@@ -132,6 +132,7 @@ class Examples:
         limit: int,
         *,
         memorises: bool = False,
+        as_written: Callable[[], Collection] | None = None,
     ) -> None:
         self._file = collection.folder / f"{name}.examples"
         self._begin = encoder.text.begin
@@ -164,6 +165,8 @@ class Examples:
             found = np.where(np.isin(found, dividing.drawn_splits(given)), splits.TRAIN, found)
             found = dividing.entered(index[:, 4], found, ledger)
         elif ledger:
+            if as_written:
+                _follow_rules(ledger, index, lambda: _index_of(as_written(), encoder, self._file.name))
             likeness = copies.likeness(lambda some: _fields(collection, records[some]))
             division = dividing.divide(dividing.Reading(index[:, 4], found, given, likeness), ledger)
             doubtful = records[(division.splits == splits.LEFT_OUT) & (found != splits.LEFT_OUT)]
@@ -254,6 +257,26 @@ class ExampleSet(Dataset[Example]):
 
     def plain(self, index: int) -> Example:
         return example_of(self.examples.tokens(self.spans[index]), self.answer_tokens)
+
+
+def _follow_rules(ledger: Ledger, index: Any, index_as_written: Callable[[], Any]) -> None:
+    """Keep the split of an example whose details are replaced now. A short one is then unlike itself."""
+    with ledger.changing() as entries:
+        gone = np.setdiff1d(entries.known["key"][entries.known["is_present"]], index[:, 4])
+        if not len(gone) or entries.is_stale:
+            return
+        before = index_as_written()
+        before = before[np.isin(before[:, 4], gone)]
+        # A document has several examples, whose cuts may have moved.
+        records, rows, counts = np.unique(index[:, 3], return_index=True, return_counts=True)
+        _, old, new = np.intersect1d(before[:, 3], records[counts == 1], return_indices=True)
+        keys = index[rows[counts == 1][new], 4]
+        if (is_new := entries.splits_of(keys) == NEW).any():
+            entries.add(keys[is_new], entries.splits_of(before[old, 4])[is_new])
+
+
+def _index_of(collection: Collection, encoder: ChatEncoder, name: str) -> Any:
+    return _tokenised(collection, encoder, collection.folder / name)[1]
 
 
 def _fields(collection: Collection, records: Any) -> Any:
