@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from p2ptrain.attached.member import Attached
     from p2ptrain.trainer.task import Task
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 __all__ = ["Attached", "Task", "__version__", "attach"]
 
 _LAZY = {

@@ -115,6 +115,16 @@ def test_a_checkpoint_keeps_its_moments_and_steps_in_either_size(gpt, optimizer,
     assert resumed.perform(Train(1)).loss == pytest.approx(saved.perform(Train(1)).loss, rel=0.01)
 
 
+@OPTIMIZERS
+def test_the_moments_see_the_clipped_gradient(gpt, optimizer):
+    def moments(precision):
+        one = gpt(task_config={"batch_size": 2, "optimizer": optimizer, "clip": 0.01}, precision=precision)
+        one.perform(Train(1))
+        return {name: it.float().norm() for name, it in one.trainer.state()[0].items() if "/" in name}
+
+    torch.testing.assert_close(moments("bf16"), moments("f32"), rtol=0.1, atol=0)
+
+
 def places(engine):
     tensors, _ = engine.trainer.state(copies=False)
     return {one.device.type for name, one in tensors.items() if name.startswith("optimizer/") and one.ndim}

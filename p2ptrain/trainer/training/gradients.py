@@ -40,5 +40,8 @@ class GradientSignal:
 
 def clip(gradient: Tensor, max_norm: float) -> None:
     """Clip a gradient's L2 norm in place, like `clip_grad_norm_` (Pascanu 2013), without synchronising."""
-    length = torch.linalg.vector_norm(gradient)
-    gradient.mul_((max_norm / (length + EPSILON)).clamp(max=1.0))
+    gradient.mul_(clipping_factor(gradient, max_norm))
+
+
+def clipping_factor(gradient: Tensor, max_norm: float) -> Tensor:
+    return (max_norm / (torch.linalg.vector_norm(gradient) + EPSILON)).clamp(max=1.0)

@@ -102,7 +102,7 @@ class Muon(SmallStateOptimizer):
         """
         directions: Tensor = alike[0].new_empty(len(alike), *alike[0].shape, dtype=self.state_dtype)
         for one, direction in zip(alike, directions, strict=True):
-            stored, gradient = self.state[one]["mean"], one.grad.to(self.state_dtype)
+            stored, gradient = self.state[one]["mean"], self.clipped(one.grad, self.state_dtype)
             mean = stored.to(one.device).lerp_(gradient, 1 - group["momentum"])
             torch.lerp(mean, gradient, (1 + lead) * (1 - MUON_MOMENTUM), out=direction)
             if self.is_in_ram:
@@ -138,7 +138,7 @@ class Muon(SmallStateOptimizer):
 def orthogonalised(matrices: Tensor) -> Tensor:
     """Bring all singular values near 1 by Newton-Schulz iteration. Shape (count, rows, columns)."""
     if matrices.shape[1] > matrices.shape[2]:  # the wide form has the smaller Gram matrix
-        return orthogonalised(matrices.mT.contiguous()).mT
+        return orthogonalised(matrices.mT if matrices.is_cuda else matrices.mT.contiguous()).mT
     wide: Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp_min(EPSILON)
     is_exact = wide.device.type == "cpu" and wide.dtype == torch.float32
     times = _mirrored if is_exact and wide.shape[1] > 2 * BAND else torch.bmm

@@ -31,10 +31,12 @@ class SmallStateOptimizer(optim.Optimizer):
     Attributes:
         state_dtype: float32 or bf16. Set it before the first step.
         is_in_ram: whether the moments of a GPU's parameters are on the CPU.
+        clipping: multiplies each part of the gradient as it is read, which spares a pass over the whole.
     """
 
     state_dtype = torch.float32
     is_in_ram = False
+    clipping: Tensor | None = None
 
     def moments(self, group: dict[str, Any]) -> tuple[str, ...]:
         """Return their names in a group's state."""
@@ -89,13 +91,18 @@ class SmallStateOptimizer(optim.Optimizer):
                 else:
                     self.state[one][name] = value.cpu() if isinstance(value, Tensor) else value
 
+    def clipped(self, gradient: Tensor, dtype: torch.dtype) -> Tensor:
+        if self.clipping is None:
+            return gradient.to(dtype)
+        return torch.mul(gradient, self.clipping, out=torch.empty_like(gradient, dtype=dtype))
+
     def parts(self, parameter: Any, group: dict[str, Any], step: int) -> Iterator[tuple[Tensor, ...]]:
         """Yield parts of the weights, the gradient and the moments to change, all float32 on the device."""
         whole = parameter, parameter.grad, *(self.state[parameter][name] for name in self.moments(group))
         count = -(-parameter.numel() // AT_ONCE[parameter.device.type]) or 1
         for weights, gradient, *stored in zip(*(_cut(one, count) for one in whole), strict=True):
             moments = [one.to(weights.device).float() for one in stored]
-            yield weights, gradient, *moments
+            yield weights, self.clipped(gradient, torch.float32), *moments
             for place, moment, stride in zip(stored, moments, _STRIDES, strict=False):
                 place.copy_(moment if place.dtype == torch.float32 else _rounded(moment, step * stride))
 

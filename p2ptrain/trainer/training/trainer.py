@@ -323,7 +323,10 @@ class Trainer:
         """Clip the gradient and call `step` with the learning rate factor."""
         if self.request.gain is not None:
             self.signal.see(self.vector.gradient)
-        if self._recipe.clip:
+        is_whole = step == self.use_optimizer
+        if self._recipe.clip and is_whole and optimizers.has_small_state(self._optimizer):
+            self._optimizer.clipping = gradients.clipping_factor(self.vector.gradient, self._recipe.clip)
+        elif self._recipe.clip:
             gradients.clip(self.vector.gradient, self._recipe.clip)
         with quickened(self.net):
             step(self.lr_scale * self._rate_factor())
