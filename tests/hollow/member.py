@@ -37,6 +37,7 @@ class Member:
     def __init__(self, shape, folder):
         self.engine = models.engine(
             shape,
+            compiles=True,
             checkpoints=FolderCheckpoints(folder),
             blobs=FolderBlobs(folder / "blobs"),
             share=partial(SharedWeights.beside, folder / "blobs"),
