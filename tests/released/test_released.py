@@ -59,7 +59,7 @@ def test_the_homes_and_backups_of_later_releases_open(released):
 )
 def test_the_best_weights_of_every_release_are_exported(released, monkeypatch):
     def exported_loss(name, *words):
-        file = released / "out.safetensors"
+        file = released / f"{name}.safetensors"
         assert p2ptrain("--home", released / "home", "export", name, "-o", file, *words).code == 0
         words = name, "--weights", file, "--split=validation", "--json"
         return p2ptrain("--home", released / "home", "evaluate", *words).json["loss"]
