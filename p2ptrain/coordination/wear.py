@@ -6,8 +6,7 @@ from p2ptrain.protocol.types import Seconds
 CHECKPOINT_BYTES = 15
 """For each parameter: the weights, the optimiser's state and the shared weights (measured)."""
 
-BEST_BYTES = 8
-"""For each parameter: the copy that is evaluated, and the blob that is made of it."""
+BEST_BYTES = 4
 
 CHECKPOINTS_PER_DAY = 45e9
 """Bytes. At 125 million parameters that is one an hour."""

@@ -41,7 +41,7 @@ def test_the_plans_time_counts_micro_batches():
 
 @pytest.mark.parametrize(
     ("shape", "settings", "remedy"),
-    [("Qwen3-0.6B", (), "--set lora=16"), ("Qwen3-8B", ("--set=lora=16", "--set=bits=16"), "--set bits=4")],
+    [("Qwen3-1.7B", (), "--set lora=16"), ("Qwen3-8B", ("--set=lora=16", "--set=bits=16"), "--set bits=4")],
 )
 def test_a_pretrained_model_that_does_not_fit_gets_no_plan(home, tmp_path, shape, settings, remedy):
     """Its weights are never read: they do not match this config."""
