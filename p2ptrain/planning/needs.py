@@ -12,8 +12,8 @@ PROGRAM_BYTES = 1.5e9
 COPY_BYTES = 8
 """Per parameter, in RAM: weights that are mixed or fetched, or adapters that are merged for an export."""
 
-STATE_BYTES = {"adamw": 4.0, "muon": 2.2}
-"""Per parameter of a language model: the optimiser's state, which a small GPU leaves to the RAM."""
+STATE_BYTES = 4
+"""Per parameter: the optimiser's state that a small GPU leaves to the RAM, or a new model in its place."""
 
 
 class Needs(NamedTuple):
@@ -39,11 +39,7 @@ def needs_of(manifest: Manifest) -> Needs | None:
     gpu = plan.gpu_bytes_min or (16 if manifest.task_config.get("model") else 11) * plan.parameters
     has_rounds, has_adapters = manifest.strategy == "diloco", bool(manifest.task_config.get("lora"))
     copies = rounds.MEMORY_BYTES * has_rounds + COPY_BYTES * (has_adapters or not has_rounds)
-    usual = "adamw" if manifest.task_config.get("model") else "muon"
-    state = STATE_BYTES.get(str(manifest.task_config.get("optimizer") or usual), 0) * (
-        manifest.task == "text"
-    )
-    ram = round(PROGRAM_BYTES + (copies + state) * plan.parameters)
+    ram = round(PROGRAM_BYTES + (copies + STATE_BYTES * (manifest.task == "text")) * plan.parameters)
     # A frozen base passes through RAM on its way to the GPU, and `export` and `swarm next` hold it there.
     base = Costs(manifest).base_bytes * has_adapters
     return Needs(gpu, ram + base, ram + base + gpu, base)

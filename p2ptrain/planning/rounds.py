@@ -25,7 +25,7 @@ LINE_USE = 0.84
 CATCH_UP_BYTES = 6
 """Per parameter: a snapshot of the shared weights."""
 
-MEMORY_BYTES = 8
+MEMORY_BYTES = 7.5
 """Per parameter: the shared weights, their momentum, their recent past and a round's updates."""
 
 

@@ -25,7 +25,7 @@ def test_a_text_that_cannot_fill_the_hours_gets_a_base_with_its_licence(home, tm
     assert printed.count("p2ptrain ") == 1
     assert "model=Qwen/Qwen3-1.7B-Base" in printed.rpartition("next:")[2]
     assert all(
-        one in printed for one in ("3.4 GB for the base", "6.7 GB of RAM", "runs in Ollama", "are rough")
+        one in printed for one in ("3.4 GB for the base", "6.6 GB of RAM", "runs in Ollama", "are rough")
     )
     assert "one computer is enough" in printed
     assert "one computer is enough" not in home.call(*words[:4], "--people=12").out  # each brings a text

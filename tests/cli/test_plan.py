@@ -199,7 +199,7 @@ def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
     run_s = costs.seconds(2) - START_S
     assert costs.sent(2) == pytest.approx(costs.exchanged(2) * run_s / 50 + rounds.testing_bytes(run_s))
     lines = "\n".join(shown.member_lines(replace(LARGE, strategy="diloco"), Config()))
-    assert all(fact in lines for fact in ("up to 500 MB of weights", "about 2.8 GB of RAM"))
+    assert all(fact in lines for fact in ("up to 500 MB of weights", "about 2.9 GB of RAM"))
 
 
 @pytest.mark.usefixtures("laptop")

@@ -88,9 +88,8 @@ def test_a_model_that_the_plan_refuses_does_not_fit(tmp_path):
 def test_a_member_stays_within_8_gb_and_its_ram_as_planned(shape, ram_max, tmp_path):
     gpu = named_card("RTX 4060")
     model = gpu.holding(footprint(shape, 0, tmp_path, continuing.NEW_TOKENS))
-    settings = {"optimizer": model.optimizer}
     plan = Plan(parameters=model.trained, device=gpu.name, step_s=1.0)
-    needs = needs_of(Manifest(name="x", task="text", task_config=settings, strategy="diloco", plan=plan))
+    needs = needs_of(Manifest(name="x", task="text", strategy="diloco", plan=plan))
     command = [sys.executable, "-m", member.__name__, shape, tmp_path]
     first, resumed = (json.loads(subprocess.check_output(command)) for _ in range(2))
     on_gpu, in_ram = map(max, zip(*first["peaks"].values(), *resumed["peaks"].values(), strict=True))
