@@ -28,6 +28,7 @@ PATIENCE_S = 4 * 3600.0
 
 
 def answer(user: User, *words: object) -> dict:
+    (user.folder / "answer.json").unlink(missing_ok=True)  # it may be another command's
     user.run(*words, "--json", "answer.json")
     return json.loads((user.folder / "answer.json").read_text("utf-8"))
 

@@ -5,6 +5,7 @@ import math
 from dataclasses import dataclass
 from unittest.mock import patch
 
+import click
 from msgspec.structs import replace
 
 from p2ptrain.cli.commands.report.command import report
@@ -50,7 +51,8 @@ async def look(computer):
     async def inside():
         status = computer.daemon._reporter.status()
         file = computer.home.path / "report.html"
-        with patch("p2ptrain.cli.commands.report.command.daemon_status", lambda *_: status):
+        command = click.Context(report, info_name="p2ptrain report")
+        with command, patch("p2ptrain.cli.commands.report.command.daemon_status", lambda *_: status):
             report.callback.__wrapped__(computer.home, None, str(file), None, None, None, None)
         learner = next((one._learner for one in reversed(computer.process.children)), None)
         engine = engine_of(computer)
