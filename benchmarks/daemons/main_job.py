@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import click
+from safetensors.numpy import load_file, save
 
 from benchmarks.store import store
 from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
@@ -42,8 +43,9 @@ def have_finished(members: list[LocalDaemon]) -> bool:
 
 
 def exported(member: LocalDaemon) -> str:
+    """Return a hash of the tensors. The library writes a file's metadata in a random order."""
     member.command("export", "-o", str(file := member.home.with_suffix(".safetensors")), timeout_s=COMMAND_S)
-    return hashlib.sha256(file.read_bytes()).hexdigest()[:16]
+    return hashlib.sha256(save(load_file(file))).hexdigest()[:16]
 
 
 def figures_of(member: LocalDaemon) -> dict[str, object]:

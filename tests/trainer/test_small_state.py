@@ -67,6 +67,18 @@ def test_only_a_step_of_several_micro_batches_halves(gpt, examples, is_halved):
     assert seen == {torch.bfloat16 if is_halved else torch.float32}
 
 
+@pytest.mark.filterwarnings("ignore")  # the compiler's own
+def test_a_halved_layer_compiles_in_one_piece_and_gets_its_gradient():
+    layer = nn.Linear(4, 4, bias=False)
+    layer.weight.grad = torch.zeros(4, 4)
+    compiled = torch.compile(layer._call_impl, backend="aot_eager", fullgraph=True)
+    with LeanWeights(layer).applied(torch.bfloat16):
+        with torch.autocast("cpu", torch.bfloat16):
+            output = compiled(torch.ones(3, 4, requires_grad=True))
+        output.sum().backward()
+    assert torch.equal(layer.weight.grad, torch.full([4, 4], 3.0))
+
+
 def long_run(kind):
     """The gradients shrink, which a mean of squares in bf16 would miss if it were rounded to the nearest."""
     generator, weights = torch.Generator().manual_seed(0), nn.Parameter(torch.zeros(1000))

@@ -82,6 +82,9 @@ class _Lookup(torch.autograd.Function):
 
 
 class _LeanLinear(nn.Linear):
+    """lean_weight: the weight without its gradient, whose other type would stop torch's compiler."""
+
+    lean_weight: Tensor
     lean_dtype: torch.dtype
     lean_gradient: Tensor | None
 
@@ -91,7 +94,7 @@ class _LeanLinear(nn.Linear):
             return linear(input, self.weight.float(), self.bias)  # the model wants this product in float32
         if self.lean_gradient is None:
             return linear(input, self.weight, self.bias)
-        output: Tensor = _Product.apply(input.to(dtype), self.weight, self.lean_gradient)
+        output: Tensor = _Product.apply(input.to(dtype), self.lean_weight, self.lean_gradient)
         return output if self.bias is None else output + self.bias.to(dtype)
 
 
@@ -135,7 +138,8 @@ class LeanWeights:
                 for layer in self._linears:
                     is_lean = layer.weight.requires_grad and (not is_plain or layer.weight.shape in of_tables)
                     gradient = layer.weight.grad if is_lean else None
-                    vars(layer).update(lean_dtype=dtype, lean_gradient=gradient)
+                    weight = layer.weight.detach().requires_grad_(is_lean)  # or no backward pass might run
+                    vars(layer).update(lean_weight=weight, lean_dtype=dtype, lean_gradient=gradient)
                     vars(layer.weight).update(lean_gradient=gradient)
                     layer.__class__ = _LeanLinear  # as torch's parametrisations do; names and hooks stay
                 for table in self._tables:
@@ -144,7 +148,8 @@ class LeanWeights:
             finally:
                 for layer in self._linears:
                     layer.__class__ = nn.Linear
-                    vars(layer).pop("lean_gradient", None)
+                    for name in ("lean_weight", "lean_dtype", "lean_gradient"):
+                        vars(layer).pop(name, None)
                     vars(layer.weight).pop("lean_gradient", None)
                 for table in self._tables:
                     table.__class__ = nn.Embedding
