@@ -85,7 +85,6 @@ def test_peers_suggests_inviting_when_alone(live: Home) -> None:
 
 
 def test_invite_and_swarm_commands_write_json(live: Home, tmp_path: Path) -> None:
-    file = tmp_path / "answer.json"
     for words, keys in (
         (["invite"], {"invite", "expires", "uses", "addresses"}),
         (["swarm", "list"], {"swarms"}),
@@ -94,6 +93,7 @@ def test_invite_and_swarm_commands_write_json(live: Home, tmp_path: Path) -> Non
             {"id", "name", "task", "strategy", "role", "slot", "certificate_expires", "folder"},
         ),
     ):
+        file = tmp_path / f"{words[-1]}.json"
         assert keys <= set(live.call(*words, "--json").json)
         assert live.call(*words, "--json", file).out == ""
         assert keys <= set(msgspec.json.decode(file.read_bytes()))

@@ -44,4 +44,5 @@ def clip(gradient: Tensor, max_norm: float) -> None:
 
 
 def clipping_factor(gradient: Tensor, max_norm: float) -> Tensor:
-    return (max_norm / (torch.linalg.vector_norm(gradient) + EPSILON)).clamp(max=1.0)
+    length: Tensor = torch.linalg.vector_norm(gradient)
+    return (max_norm / (length + EPSILON)).clamp(max=1.0)

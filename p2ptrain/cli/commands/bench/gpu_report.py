@@ -100,8 +100,16 @@ def _train(
             from p2ptrain.trainer.device import choose_all
 
             device = choose_all(training.device)[0]
-            own = {"device": str(device), "precision": training.precision, "no_compile": not training.compile}
-            workload = TextWorkload(data=None, strategy=None, members=1, rounds=1, **options | own)
+            workload = TextWorkload(
+                data=None,
+                strategy=None,
+                device=str(device),
+                precision=training.precision,
+                members=1,
+                rounds=1,
+                no_compile=not training.compile,
+                **options,
+            )
             with tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
                 figures = benchmark.measure(
                     Path(folder), workload, began, show, lambda what: setattr(activity, "what", what)
