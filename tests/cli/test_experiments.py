@@ -92,7 +92,8 @@ def finishes(home, stage):
 
 
 def roster_says(home, words):
-    home.until(lambda _: words in said(home, "peers"), f"the roster does not say `{words}`")
+    """The daemon may be entering a stage, and not answer for a moment."""
+    home.until(lambda _: words in home.call("peers").out, f"the roster does not say `{words}`")
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
