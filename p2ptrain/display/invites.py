@@ -1,7 +1,5 @@
 """How invites are shown: the commands that a new member runs, as in the README, and QR codes."""
 
-import segno
-
 BORDER = 4
 """Width of the quiet zone, in modules (ISO/IEC 18004)."""
 
@@ -37,6 +35,8 @@ def join_command(invite: str, *, needs_files: bool = False) -> str:
 
 def draw_qr(text: str) -> str:
     """Draw a QR code with two rows of modules per line. Upper-case text gives a smaller code."""
+    import segno  # megabytes of memory that most daemons never need
+
     code = segno.make(text, error="l", micro=False)
     rows = [[int(bool(module)) for module in row] for row in code.matrix_iter(border=BORDER)]
     rows += [[0] * len(rows[0])] * (len(rows) % 2)

@@ -258,7 +258,8 @@ class Environment(Struct, frozen=True):
         is_git = self.place.startswith("git+")
         # pip takes a new commit with the same version number for installed already.
         forced = [[*self.pip, "--force-reinstall", "--no-deps", self.place]] if is_git else []
-        return [*forced, [*self.pip, "--upgrade", *self.libraries, *self._keep_torch(), what]]
+        upgraded = ["--upgrade", *self.libraries] if self.libraries else []
+        return [*forced, [*self.pip, *upgraded, *self._keep_torch(), what]]
 
     def replace_torch(self, backend: str, index: str) -> list[str]:
         """Return the command that installs another torch: `backend` for uv, which has `auto`, or `index`."""

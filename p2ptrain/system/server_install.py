@@ -23,7 +23,7 @@ def is_server_install() -> bool:
 def missing_library(name: str) -> ConfigError:
     """Return the error for a command that needs more than a server has, with the command that adds it."""
     found = environment()
-    whole = replace(found, place=found._repository or ".")
+    whole = replace(found, place=found._repository or ".", libraries=())
     commands = "`, then `".join(shell_line(one) for one in whole.update())
     where = "" if found.place else " in a clone"
     return ConfigError(
