@@ -7,6 +7,7 @@ takes them on *probation*, outside the rounds. `state/health.py` has the states.
     the best weights have another loss than before stop, and judge nobody
     only the validation loss is higher             train on: the model overfits
     only noise parts its weights from sound ones   train on: small batches in a group do that
+    a rise is all in weights shared with visitors  train on and check them; if one fails, the cause is found
     a slight rise is all in the shared weights     train on, until it rises further
     the loss falls, or is steady and not spoilt    train on
     it climbs, or only its own weights are spoilt  drop its steps, halve its learning rate, and try again
@@ -118,6 +119,7 @@ class Recovery:
         self._backoff = Backoff(own, saved or Setbacks())
         self._confirming = Confirming(own, rounds)
         self._probation: Probation | None = None
+        self._suspects: list[PeerId] = []
         self._compared = b""
         self._changes = 0
         self._rollbacks = member.catalogue.count
@@ -187,6 +189,7 @@ class Recovery:
         else:
             is_due = member.health is Health.CONFIRMING and self._rounds.would_be_heard
             is_due |= self._rounds.has_newest and self._confirming.has_doubt()
+            is_due |= bool(self._suspects) and not self._is_rechecking
         if is_due:
             self._measure()
 
@@ -282,6 +285,9 @@ class Recovery:
         """Pass the losses to the rule of the present state, unless they are out of date or the GPU errs."""
         member = self._member
         self.is_measuring = False
+        checked: list[PeerId] = []
+        if not self._is_rechecking:
+            checked, self._suspects = self._suspects, []
         if changes != self._ctx.board.changes:  # the weights have been replaced anyway
             return
         if best != self._own.keep.offer:
@@ -308,7 +314,7 @@ class Recovery:
             self._judge_provisional(found)
         else:
             member.to_confirm = None  # the archiver asks again
-            self._judge_rise(found)
+            self._judge_rise(found, checked)
 
     def _is_new_and_spoilt(self, found: Losses) -> bool:
         """Return whether a rollback is at hand anyway. That may keep some of the provisional work."""
@@ -345,20 +351,45 @@ class Recovery:
             self._confirming.answer(is_good=not has_risen)
             self._return_to_rounds(Health.TRAINING)
 
-    def _judge_rise(self, found: Losses) -> None:
-        """Accept a new rise as overfitting, act on it at once if it is ruinous, or begin a probation."""
+    def _judge_rise(self, found: Losses, checked: list[PeerId]) -> None:
+        """Accept a new rise as overfitting, act on it at once if it is ruinous, or look for its cause.
+
+        `checked` are the visitors that have just been checked for it.
+        """
         loss = found.own.validation
-        self._took_part = self._alarm.has_seen_lower(self._now(loss))
+        record = self._rounds.record
+        is_explained = record is not None and any(one in checked for one in record.named_by(record.failing))
+        self._took_part = self._alarm.has_seen_lower(self._now(loss)) and not is_explained
         good = self._better_snapshot(loss) or self._best
         if found.own.overfits(found.best) and not self._better_snapshot(found.best.validation):
             self._accept(loss)
-        elif good is not None and (is_ruined(loss, good.loss) or self._has_risen_for_all):
+        elif is_explained or (good is not None and (is_ruined(loss, good.loss) or self._has_risen_for_all)):
             self._conclude(found, loss)
-        elif not self._defer(found):
+        elif not ((not checked and self._suspect_visitors(found)) or self._defer(found)):
             self._member.out.add(Note("probation_began", {"loss": loss}))
             probation = self._begin_probation(failures=0)
             if not probation.others:  # or it measures anew, since a last mean of theirs may be on its way
                 self._judge_probation(probation, found)
+
+    @property
+    def _is_rechecking(self) -> bool:
+        return self._rounds.record is not None and self._rounds.judge.is_rechecking
+
+    def _suspect_visitors(self, found: Losses) -> bool:
+        """Have the visitors checked if the shared weights have risen; return whether to wait for that.
+
+        A probation would take this member's checks and its vote out of the rounds.
+        """
+        member, record = self._member, self._rounds.record
+        shared = found.shared.validation
+        is_shared = found.own.validation <= raised(shared, self._local_noise)
+        has_risen = shared > raised(found.best.validation, DOUBTFUL / 2) or self._better_snapshot(shared)
+        if record is None or not (is_shared and has_risen and self._ctx.manifest.has_comparable_losses):
+            return False
+        if not self._suspects and any(map(member.is_visitor, record.weighed)):
+            self._suspects = list(filter(member.is_visitor, record.weighed))
+            self._rounds.judge.doubt()
+        return bool(self._suspects)
 
     def _defer(self, found: Losses) -> bool:
         """Put off a probation if a group's shared weights do not call for one; return True if so.

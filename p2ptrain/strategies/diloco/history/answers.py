@@ -7,28 +7,21 @@ from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco.history.following import RECORDS_AT_ONCE, Following
 from p2ptrain.strategies.diloco.history.places import Places
 from p2ptrain.strategies.diloco.history.rations import Rations
+from p2ptrain.strategies.diloco.history.sources import Sources
 from p2ptrain.strategies.diloco.history.states import State
 from p2ptrain.strategies.diloco.messages import (
-    HOLDERS_MAX,
     MEMBERS_MAX,
-    Holder,
-    Holders,
     Position,
     Ready,
     Redirect,
     SnapshotOffer,
     Wait,
     WaitFor,
-    bits_of,
 )
-from p2ptrain.strategies.diloco.state.member import SNAPSHOT_CYCLES, USUAL_RATE
+from p2ptrain.strategies.diloco.state.member import SNAPSHOT_CYCLES
 
 FRESH_CYCLES = 2
 """A newcomer gets a snapshot up to this age. Each cycle since then adds a sixth to its download."""
-
-SOURCE_RATE_MIN = USUAL_RATE / 3
-"""A newcomer would wait long for its last part from a slower uplink, and a tight budget is not spent on
-it."""
 
 
 class Answers:
@@ -39,6 +32,7 @@ class Answers:
         self._snapshots = following.snapshots
         self._places = Places(self._member, self._leader)
         self._rations = Rations(self._member, self._leader.followers)
+        self._sources = Sources(self._member, self._leader.followers)
         self._begun: dict[PeerId, bytes] = {}
         self._written = Position()
 
@@ -126,13 +120,13 @@ class Answers:
             if said.wants_snapshot and offer.position.digest == said.snapshot:
                 remember(self._begun, peer, said.snapshot, MEMBERS_MAX)
                 self._rations.on_begun(peer)
-                return member.out.send(peer, self._holders(peer, offer))
+                return member.out.send(peer, self._sources.holders(peer, offer))
         if said.wants_snapshot:
             if chosen := self._choose(peer, said):
                 if rest_s := self._rations.request(peer, chosen):
                     return self._places.turn_away(peer, Wait(WaitFor.RATION, rest_s))
                 member.out.send(peer, replace(chosen, carried=self._witnesses()))
-                return member.out.send(peer, self._holders(peer, chosen))
+                return member.out.send(peer, self._sources.holders(peer, chosen))
             self._prepare()
         # From the ancestry alone, the peer may find that it need only undo a few records.
         label = member.label
@@ -174,20 +168,3 @@ class Answers:
         member = self._member
         recent = (member.history.record(member.history.tip.round - age) for age in range(2 * member.overlap))
         return max((one.carried for one in recent if one), key=len, default=())
-
-    def _holders(self, peer: PeerId, offer: SnapshotOffer) -> Holders:
-        member = self._member
-        followers = self._leader.followers
-        digest = offer.position.digest
-        everything = bits_of(list(range(len(offer.parts))))
-        held = {member.ctx.me: everything}
-        for other in followers.audience():
-            said = followers.said(other)
-            if other != peer and said.snapshot == digest and not 0 < said.rate < SOURCE_RATE_MIN:
-                held[other] = said.parts
-        servers = [one for one, parts in held.items() if member.is_server(one) and parts == everything]
-        # Members of the rounds need their uplinks, so they serve only if no server can.
-        spared = member.history.latest.members if servers and member.history.latest else ()
-        others = [one for one, parts in held.items() if parts and one not in (*servers, *spared)]
-        member.ctx.rng.shuffle(others)
-        return Holders(digest, tuple(Holder(one, held[one]) for one in [*servers, *others][:HOLDERS_MAX]))

@@ -21,14 +21,19 @@ from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, PeerId
 from p2ptrain.strategies.diloco.history.evidence import Evidence, loss_limit
 from p2ptrain.strategies.diloco.history.losses import TRAINING_EXAMPLES, is_repeated
 from p2ptrain.strategies.diloco.messages import Holders, SnapshotOffer, bits_of, has_bit
-from p2ptrain.strategies.diloco.state.member import Member, Rank
+from p2ptrain.strategies.diloco.state.member import USUAL_RATE, Member, Rank
 from p2ptrain.strategies.diloco.state.rises import Measured, has_common_loss_risen, has_risen
 
-PULLS_MAX = 4
-"""Each source sends one part at a time, so a faster one sends more. A server sends two."""
+PULLS_MAX = 8
+"""Each source sends one part at a time, so a faster one sends more. A server sends two.
+
+The leader and servers are not asked for a part that so many others have, unless one of those has failed."""
+
+PATIENT_RATE = USUAL_RATE / 12
+"""Any other source is given up below this speed. The bytes that it has sent are kept."""
 
 FAILURES_MAX = 8
-"""In a row."""
+"""Of the leader, in a row."""
 
 WARY_S = 3600.0
 """So long after the loss has risen for all, different data excuse no rise. Otherwise members that have gone
@@ -75,7 +80,8 @@ class SnapshotDownload:
         self._then: Callable[[Outcome], None] | None = then
         self._holders: dict[PeerId, bytes] = {}
         self._pulls: dict[int, PeerId] = {}
-        self._failures: list[PeerId] = []
+        self._failed: dict[PeerId, None] = {}
+        self._failures = 0
         self._limit: float | None = None
         self.loss = self.own_loss = math.nan
         self._began = self._arrived = member.ctx.now
@@ -135,7 +141,7 @@ class SnapshotDownload:
             if not missing and self._limit is not None:
                 self.is_downloading = False
                 return self._test()
-            if len(self._failures) >= FAILURES_MAX:
+            if self._failures >= FAILURES_MAX:
                 return self._end(Outcome.NOT_SENT)
             choice = self._choose([at for at in missing if at not in self._pulls])
             if choice is None:
@@ -143,9 +149,9 @@ class SnapshotDownload:
             at, source = choice
             piece = self.offer.parts[at]
             self._pulls[at] = source
-            timeout_s = 30 + piece.size_bytes / UPLOAD_MIN
+            timeout_s = 30 + piece.size_bytes / (UPLOAD_MIN if source == self._leader else PATIENT_RATE)
             then = partial(self._on_pulled, at)
-            member.pieces.pull(piece, [source, self._leader], timeout_s, member.history.length, then)
+            member.pieces.pull(piece, [source], timeout_s, member.history.length, then)
         return None
 
     def _choose(self, wanted: list[int]) -> tuple[int, PeerId] | None:
@@ -155,22 +161,27 @@ class SnapshotDownload:
         if len(self._pulls) >= PULLS_MAX or not self._holders:
             return None
         busy = Counter(self._pulls.values())
-        usable = [peer for peer in self._holders if peer not in self._failures and member.is_present(peer)]
+        usable = [peer for peer in self._holders if peer not in self._failed and member.is_present(peer)]
         choices = []
         for at in wanted:
-            holders = [peer for peer in usable if has_bit(self._holders[peer], at)] or [self._leader]
-            if idle := [peer for peer in holders if busy[peer] < 1 + member.is_server(peer)]:
+            holders = [peer for peer in usable if has_bit(self._holders[peer], at)]
+            others = [peer for peer in holders if peer != self._leader and not member.is_server(peer)]
+            asked = others if len(others) >= PULLS_MAX and not self._failed else holders
+            if idle := [peer for peer in asked if busy[peer] < 1 + member.is_server(peer)]:
                 choices.append((len(holders), rng.random(), at, rng.choice(idle)))
         return min(choices)[2:] if choices else None
 
     def _on_pulled(self, at: int, has_arrived: bool) -> None:
         source = self._pulls.pop(at)
         if has_arrived:
-            self._failures = []
+            self._failures = 0
             self._arrived = self._member.ctx.now
             self._go_on()
-        else:  # the next `Holders` goes on, so that one short outage does not use up all attempts
-            self._failures.append(source)
+        elif source == self._leader:
+            # The next `Holders` goes on, so that one short outage does not use up all attempts.
+            self._failures += 1
+        else:
+            self._failed[source] = None
 
     # -- testing ---------------------------------------------------------------------------------------
 

@@ -103,6 +103,7 @@ class Engine:
         self._reading = Reading(member, ready)
         self._contributor = Contributor(member, self._reading.stretch)
         self._aggregator = Aggregator(member)
+        self.judge = self._aggregator.judge
         self._auditor = Auditor(member)
         watch = partial(Watch, contributor=self._contributor, auditor=self._auditor, notify=on_applied)
         self.following = Following(member, self._contributor, self._auditor, watch)

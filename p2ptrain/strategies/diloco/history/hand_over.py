@@ -1,6 +1,7 @@
 """Keeps a member that stops or pauses for as long as work that only it has is on its way to another.
 
-A member of a group leaves at once. It loses half a cycle, and sending that would take a whole one.
+A member of a group only sends its updates for the rounds that are open, which hold its oldest work. It loses
+the rest, under half a cycle: sending that would take a whole one.
 """
 
 import math
@@ -18,9 +19,15 @@ CYCLES = 2
 GRACE_S: Seconds = 5.0
 """A member is out of touch for a moment when its leader changes."""
 
+WORTH_S: Seconds = 30.0
+PARTING_MAX_S: Seconds = 15.0
+"""A member of a group stays for at most the second time, and only to save more work than the first."""
+
 
 class Stage(Enum):
     STAYING = auto()
+    PARTING = auto()
+    """It leaves a group, and the aggregators fetch its last updates."""
     SENDING = auto()
     SERVING = auto()
     """Its work is in the records, but a follower has yet to fetch it."""
@@ -33,7 +40,7 @@ class HandOver:
         self._member = following.member
         self._contributor = contributor
         self._stage = Stage.STAYING
-        self._in_touch_at = -math.inf
+        self._in_touch_at = self._parts_at = -math.inf
 
     def owes(self) -> bool:
         """Move on, and return whether the member should stay."""
@@ -48,6 +55,12 @@ class HandOver:
             self._in_touch_at = ctx.now
         if self._stage is Stage.STAYING:
             self._begin()
+        if self._stage is Stage.PARTING:
+            left_s = min(self._parts_at, self._contributor.sends_until) - ctx.now
+            if left_s > 0:
+                member.out.after("part", left_s + 1e-3, lambda: None)
+            else:
+                self._stage = Stage.DONE
         if self._stage is Stage.SENDING:
             self._contributor.hurry()
             is_ending = member.is_done and member.goal > 0  # the last cycle takes in everything
@@ -80,6 +93,10 @@ class HandOver:
         if following.state is State.FINISHED:
             self._stage = Stage.SERVING
             ctx.board.is_stranded = not self._is_fetched()
+        elif has_company and self._is_worth_parting():
+            self._stage = Stage.PARTING
+            self._parts_at = ctx.now + PARTING_MAX_S
+            self._contributor.send_early()
         elif has_company or following.is_outdated:
             self._stage = Stage.DONE
         else:
@@ -87,6 +104,12 @@ class HandOver:
             ctx.board.is_stranded = self._is_in_touch() or bool(following.election.servers)
             self._contributor.settled = 0
             following.ask()  # the leader hurries once it knows
+
+    def _is_worth_parting(self) -> bool:
+        member, record = self._member, self._following.record
+        if record is None or self._following.is_outdated or member.ctx.me not in record.weighed:
+            return False
+        return member.overlap * record.round_s > WORTH_S
 
     def _is_in_touch(self) -> bool:
         following = self._following

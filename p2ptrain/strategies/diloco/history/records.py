@@ -99,7 +99,7 @@ class Records:
             member.effective_members = record.effective_members
         member.history.add(record)
         held = len(member.standings.held)
-        member.standings.on_record(record)
+        member.standings.on_record(record, is_current=is_current)
         if held != len(member.standings.held):
             member.store()
         workers = self._workers(incoming, record)

@@ -87,7 +87,7 @@ class Aggregator:
         self._early: dict[tuple[PeerId, int], tuple[PeerMessage, Contribution]] = {}
         self._proofs: dict[int, Proof] = {}
         self._told: dict[bytes, Aggregated] = {}
-        self._judge = Judge(member)
+        self.judge = Judge(member)
         self._agreement = Agreement()
 
     def on_record(self, record: Record) -> None:
@@ -100,7 +100,7 @@ class Aggregator:
                 if peer not in record.members:
                     self._give_up(duty, peer)
         index = next((at for at, one in enumerate(record.slices) if one.aggregator == ctx.me), None)
-        self._judge.on_record(record, has_slice=index is not None)
+        self.judge.on_record(record, has_slice=index is not None)
         if index is None:
             self._early = {key: one for key, one in early.items() if key[1] > record.round}
             return
@@ -229,7 +229,7 @@ class Aggregator:
         remember(self._proofs, record.round, proof, member.proof_rounds)
         left_out = dict.fromkeys(peer for at, peer in enumerate(senders) if at not in used)
         arrived = {peer: part.delivery for peer, part in duty.parts.items()}
-        self._judge.on_mean(record, record.slices[duty.index].span, arrived, left_out)
+        self.judge.on_mean(record, record.slices[duty.index].span, arrived, left_out)
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
         late = sum(duty.updates[peer] is UpdateState.DOWNLOADING for peer in record.weighed)

@@ -24,7 +24,7 @@ from p2ptrain.strategies.diloco.messages import (
 )
 from p2ptrain.strategies.diloco.rounds import allowance
 from p2ptrain.strategies.diloco.rounds.ranges import Range
-from p2ptrain.strategies.diloco.state.member import Member
+from p2ptrain.strategies.diloco.state.member import USUAL_RATE, Member
 from p2ptrain.strategies.diloco.state.standings import WAIT_CYCLES
 
 REVIEW_ROUNDS = 16
@@ -32,6 +32,9 @@ REVIEW_ROUNDS = 16
 
 EFFORT_MIN = 1 / 16
 VERDICT_S: Seconds = 600.0
+
+FETCH_S: Seconds = 1.0
+"""For the message and the request before a piece."""
 
 
 @dataclass
@@ -78,6 +81,8 @@ class Contributor:
         self._updates: dict[int, Update] = {}
         self._waiting: list[Record] = []
         self._line_free_at: Seconds = 0.0
+        self._fetched_at: Seconds = 0.0
+        self._encoding = 0
         self._samples_at: dict[int, int] = {}
         self._left_out = 0
         self._unproven_since: Seconds = math.inf
@@ -97,6 +102,11 @@ class Contributor:
         budget = self._ctx.pacing.budget
         limits = self.line, UPLOAD_SHARE * budget.upload, allowance.rate(self._member)
         return min(filter(None, limits), default=0.0)
+
+    @property
+    def sends_until(self) -> Seconds:
+        """When the aggregators should have fetched all that is due. They send no receipt."""
+        return math.inf if self._encoding or self._due else self._fetched_at + FETCH_S
 
     @property
     def group_work(self) -> float:
@@ -149,6 +159,11 @@ class Contributor:
         for record in [one for one in self._waiting if len(one.members) == 1 and one.wait_s > 1]:
             self._on_due(record)
 
+    def send_early(self) -> None:
+        """Send now what is not due yet, in all rounds."""
+        if self._waiting:
+            self._on_due(self._waiting[-1])
+
     def repeat_claims(self, leader: PeerId) -> None:
         """Send the claims of open rounds to a new leader, which will close and count them."""
         for update in self._updates.values():
@@ -178,7 +193,12 @@ class Contributor:
             else:
                 self._sent[fragment] = digest
                 effect = Encode("", fragment, tuple(one.span for one in record.slices))
-                self._out.ask(effect, Encoded, partial(self._on_encoded, record, digest))
+                self._encoding += 1
+                self._out.ask(effect, Encoded, partial(self._on_replied, record, digest))
+
+    def _on_replied(self, record: Record, digest: bytes, reply: Encoded | None) -> None:
+        self._encoding -= 1
+        self._on_encoded(record, digest, reply)
 
     def _on_encoded(self, record: Record, digest: bytes, reply: Encoded | None) -> None:
         member = self._member
@@ -193,6 +213,8 @@ class Contributor:
         is_heard = self._ctx.me in record.weighed or self._ctx.me in record.on_trial
         sends = has_news and is_heard and not allowance.is_spent(member)
         sent = self._affordable(record, pieces if sends else {})
+        size_bytes = sum(pieces[one].size_bytes for one in sent if one.aggregator != self._ctx.me)
+        self._fetched_at = max(self._fetched_at, self._ctx.now) + size_bytes / (self.line or USUAL_RATE)
 
         claim = WorkClaim(record.round, digest, record.work, examples)
         if reply is not None:

@@ -39,6 +39,15 @@ share of the judge's examples, so that a stream of new identities cannot keep it
 JUDGES = 7
 """A member is judged by this many aggregators, and by trusted and invited ones. Credit needs three."""
 
+FIRST_JUDGES = 3
+"""So many aggregators with standing judge a member that waits. If it still does a cycle later, all do."""
+
+VOTERS_MAX = 13
+"""Beside more members with standing, visitors do not try to raise another to it. Most would have to."""
+
+RECHECK_CYCLES = 2
+"""A doubt lasts so long."""
+
 CLAIMS_MAX = 5
 DEADLINE_SHARE = 0.25
 """A check has up to so many claims beside the judge's own, and holds its update back for this long."""
@@ -107,19 +116,38 @@ class Judge:
         self._blind_since = self._looked = 0
         self._due_round = self._due_samples = self._spent_samples = 0
         self._due_at = self._free_at = 0.0
+        self._doubted = -math.inf
+        self._waiting_since: dict[PeerId, int] = {}
         member.judges = member.can_check
 
     @property
     def _is_blind(self) -> bool:
         return len(self._sight) == SIGHT and fmean(self._sight) < CLEAR
 
+    def doubt(self) -> None:
+        """Check every visitor again, at once."""
+        self._doubted = self._rounds
+
+    @property
+    def _has_doubt(self) -> bool:
+        return self._rounds - self._doubted < RECHECK_CYCLES * self._member.fragments
+
+    @property
+    def is_rechecking(self) -> bool:
+        """Whether a visitor counts that has not passed here since the doubt began."""
+        weighed = self._record.weighed if self._record and self._has_doubt else ()
+        cases = [self._cases.get(peer) for peer in filter(self._member.is_visitor, weighed)]
+        return not all(one and one.passing.passes and one.judged > self._doubted for one in cases)
+
     def on_record(self, record: Record, *, has_slice: bool) -> None:
         """Repeat the verdicts in every cycle and to a new leader, and say whether anybody should wait."""
         member = self._member
         before, self._record = self._record, record
         self._rounds += 1
+        waiting = record.named_by(record.waiting)
+        self._waiting_since = {peer: self._waiting_since.get(peer, self._rounds) for peer in waiting}
         is_new = before is None or before.leader != record.leader
-        if is_new or self._rounds - self._told >= member.fragments:
+        if is_new or len(self._deciders(record)) > 1 or self._rounds - self._told >= member.fragments:
             self._told = self._rounds
             self._tell(record.members)
         is_passed_over = record.slices and self._ctx.me in record.weighed and not has_slice
@@ -151,16 +179,12 @@ class Judge:
         if not self._member.can_check:
             return
         ring = sorted(one.aggregator for one in record.slices)
-        judges_all = not ctx.board.brief.is_visitor(ctx.me)
+        open_cases = self._open_cases(record, ring)
         judged = [
             peer
             for peer, one in arrived.items()
             if _is_possible(one.samples, ctx.manifest)
-            and (
-                peer == ctx.me
-                or _is_judge(ctx.me, peer, ring)
-                or (judges_all and self._member.is_visitor(peer))
-            )
+            and (peer == ctx.me or peer in open_cases or ctx.me in _following(peer, ring)[:JUDGES])
         ]
         seen = self._sightings.add(record.round, span, arrived, dict.fromkeys(judged))
         for peer, one in seen.sightings.items():
@@ -168,6 +192,27 @@ class Judge:
             self._cases[peer].is_left_out = peer in left_out
         self._vouch([peer for peer in seen.sightings if self._claim(peer, seen)])
         self._go_on()
+
+    def _open_cases(self, record: Record, ring: Sequence[PeerId]) -> Collection[PeerId]:
+        """Return the visitors that need this member's verdict, wherever they are in the ring."""
+        me, standing = self._ctx.me, dict.fromkeys(record.with_standing)
+        if not self._ctx.board.brief.is_visitor(me) or (me in standing and self._has_doubt):
+            return dict.fromkeys(filter(self._member.is_visitor, record.members))
+        if me not in standing:
+            return ()
+        if self._gives_standing(record):
+            return dict.fromkeys(record.named_by(record.unproven))
+        ring = [one for one in ring if one in standing]
+        return {
+            peer: None
+            for peer, since in self._waiting_since.items()
+            if self._rounds - since > self._member.fragments or me in _following(peer, ring)[:FIRST_JUDGES]
+        }
+
+    def _gives_standing(self, record: Record) -> bool:
+        """Return whether members without standing need this judge's verdict for it."""
+        rank, voters = self._member.rank, record.with_standing
+        return bool(rank(self._ctx.me)) or (len(voters) <= VOTERS_MAX and not any(map(rank, voters)))
 
     def _open(self, peer: PeerId, samples: int) -> None:
         now = self._ctx.now, samples
@@ -193,8 +238,14 @@ class Judge:
             if peer in self._cases
         )
         verdicts = tuple(one for one in found if one and (one.passes or not self._is_blind))
-        if self._record is not None and verdicts:
-            self._out.send(self._record.leader, SpotVerdicts(verdicts))
+        for decider in self._deciders(self._record) if self._record and verdicts else ():
+            self._out.send(decider, SpotVerdicts(verdicts))
+
+    def _deciders(self, record: Record) -> list[PeerId]:
+        """Return the leader, and any trusted member that is about to take over and will not take its word."""
+        member = self._member
+        trusted = () if member.rank(record.leader) else self._ctx.board.brief.trusted
+        return [record.leader, *filter(member.is_present, trusted)]
 
     # -- whom to check, and when -------------------------------------------------------------------------
 
@@ -213,7 +264,7 @@ class Judge:
                 found[peer] = claim
         return found
 
-    def _is_urgent(self, peer: PeerId, record: Record) -> bool:
+    def _is_urgent(self, peer: PeerId, awaited: Collection[PeerId]) -> bool:
         """Return whether a member waits for this judge, or may have its standing without right."""
         case = self._cases[peer]
         passing = case.passing
@@ -223,7 +274,9 @@ class Judge:
             return True  # it may have been a mistake
         if passing.passes is False or (passing.passes is None and self._member.standings.has_failed(peer)):
             return passing.is_promising
-        if passing.passes is None and peer not in record.with_standing:
+        if self._has_doubt and case.judged <= self._doubted:
+            return True
+        if passing.passes is None and peer in awaited:
             return True
         return passing.is_doubtful or 0 < FAINT_MAX * passing.size < self._size(peer)
 
@@ -247,10 +300,14 @@ class Judge:
             return
         claims = self._claims()
         own = claims.pop(ctx.me, None)
-        urgent = [peer for peer in claims if self._is_urgent(peer, record)] if self._may_hurry(record) else []
-        # Doubtful members that count come first. Of those that wait, the promising ones do.
         weighed = dict.fromkeys(record.weighed)
-        urgent.sort(key=lambda peer: (self._is_suspect(peer) != (peer in weighed), self._cases[peer].came))
+        awaited = dict.fromkeys(
+            record.named_by(record.unproven if self._gives_standing(record) else record.waiting)
+        )
+        hurried = claims if self._may_hurry(record) else ()
+        urgent = [peer for peer in hurried if self._is_urgent(peer, awaited)]
+        # Doubtful members that count come first. Of those that wait, the promising ones do.
+        urgent.sort(key=lambda peer: (self._is_suspect(peer) != (peer in weighed), *self._turn(peer)))
         routine = sorted(claims, key=lambda peer: self._cases[peer].checked) if is_due else []
         room = self._room(record)
         if chosen := [claims[peer] for peer in urgent[: max(2, room)] or routine[:room]]:
@@ -260,6 +317,10 @@ class Judge:
                 and self._rounds - self._looked < member.fragments
             )
             self._begin(chosen if own is None or is_sure else [*chosen, own], is_urgent=bool(urgent))
+
+    def _turn(self, peer: PeerId) -> tuple[int, bool, PeerId]:
+        """Order members by the cycle in which they came. Within one, each judge begins with another."""
+        return self._cases[peer].came // self._member.fragments, peer < self._ctx.me, peer
 
     def _is_suspect(self, peer: PeerId) -> bool:
         case = self._cases[peer]
@@ -376,7 +437,6 @@ def _is_possible(samples: int, manifest: Manifest) -> bool:
     return not manifest.swarm_steps or samples * manifest.example_tokens <= manifest.tokens
 
 
-def _is_judge(me: PeerId, peer: PeerId, ring: Sequence[PeerId]) -> bool:
-    """Return whether `me` is among the aggregators that follow a member in the order of ids."""
-    after = [one for one in ring if one > peer] + [one for one in ring if one < peer]
-    return me in after[:JUDGES]
+def _following(peer: PeerId, ring: Sequence[PeerId]) -> list[PeerId]:
+    """Return the others of a ring of sorted ids, in the order in which they follow a member."""
+    return [one for one in ring if one > peer] + [one for one in ring if one < peer]

@@ -26,8 +26,8 @@ AHEAD = 6
 SOURCES = 5
 """Members that are asked for an old mean before the leader is. Those that catch up have many of them too."""
 
-SERVER_LINES = 4
-"""A server gets this many times as many requests as a member of the rounds (guess)."""
+CROWD = 4
+"""Where the members are so many times those that count, the others would use up the aggregators' traffic."""
 
 PULLS_MAX = 4
 PULL_AGAIN_S = 1.0
@@ -227,7 +227,7 @@ class Replica:
     def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
         """Return the members to ask for a mean, in order.
 
-        A round's aggregators serve its members. Latecomers ask a server, or those with an idle uplink.
+        A round's aggregators serve its members. Latecomers ask any of those, or a server if they are few.
         """
         member = self._member
         ctx = self._ctx
@@ -239,11 +239,11 @@ class Replica:
         was_counted_on = member.serves or (opening is not None and _is_served(ctx.me, opening))
         if is_new and was_counted_on:
             return [mean.slice.aggregator, self.leader]
-        able = [one.aggregator for one in latest.slices] if latest else []
-        others = [*member.servers()[:1], *ctx.rng.sample(able, min(SOURCES, len(able)))]
+        able = latest.weighed if latest else ()
+        others = [*member.servers()[: len(able) < SOURCES], *ctx.rng.sample(able, min(SOURCES, len(able)))]
         # Requests pile up at a source whose uplink is full, so the next ones go elsewhere.
         asked = member.pieces.asked_first()
-        others.sort(key=lambda peer: (asked[peer] + 1) / (SERVER_LINES if member.is_server(peer) else 1))
+        others.sort(key=lambda peer: asked[peer] / (CROWD if member.is_server(peer) else 1))
         return [*others, mean.slice.aggregator, self.leader]
 
     def _many_sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
@@ -361,6 +361,6 @@ class Replica:
 
 
 def _is_served(peer: PeerId, opening: Record) -> bool:
-    """Return whether a round's aggregators send a member their means. A crowd would use up their traffic."""
-    is_crowd = opening.servers and len(opening.members) > SERVER_LINES * len(opening.slices)
+    """Return whether a round's aggregators send a member their means."""
+    is_crowd = opening.servers and len(opening.members) > CROWD * len(opening.weighed)
     return peer in (opening.weighed if is_crowd else opening.members)

@@ -1,12 +1,13 @@
 """Who has *standing*, whose updates wait for it, and how fast visitors are believed to train.
 
-A *judge* is a member with standing whose spot checks work. A visitor that has passed with updates far smaller
-than its judges' counts in the means, but has no standing: such an identity would cost next to nothing.
+A *judge* is a member with standing whose spot checks work. A visitor *passes*, and so counts in the means,
+while more of its judges are for it than against. Standing asks more, since it brings a vote.
 
 Invariants:
 
-1. Trusted and invited members have standing. A visitor gains and loses it only by the verdicts of members
-   that have it. Most of those in the round must agree, and no trusted or invited one may object.
+1. Trusted and invited members have standing. A visitor gains it, loses it or is *failed* only by a trusted
+   member, or by more than half of the *voters*: those with standing that were lately in a round. Silence
+   leaves it as it is, and so does a change of leader.
 2. Beside a judge, the updates of a visitor that has not passed weigh nothing. Its work waits, for up to
    `WAIT_CYCLES`, and counts once it passes. One that has failed weighs nothing without a judge either.
 3. Beside a member with standing, no other has a vote or is a witness.
@@ -28,12 +29,12 @@ WAIT_CYCLES = 4
 FAILED_S: Seconds = 86_400.0
 """A failure holds this long while no judge repeats it. It may have been a mistake."""
 
-KNOWN_WEIGHT = 1.5
-"""Of a trusted or invited member's verdict, so that it breaks a tie."""
+LATELY_S: Seconds = 600.0
+"""A voter stays one so long after its last round. A minority could otherwise use a restart or a probation."""
 
 
 class Standings:
-    """A member learns them from its leaders' records, and a leader from its judges.
+    """A member learns them from its leaders' records, and a leader or trusted member from the judges.
 
     held: the visitors that have standing.
     """
@@ -41,6 +42,7 @@ class Standings:
     def __init__(self, ctx: Context, held: Iterable[PeerId]) -> None:
         self._ctx = ctx
         self.held = dict.fromkeys(held)
+        self._seen_at = dict.fromkeys(self.held, ctx.now)
         self._passed: dict[PeerId, None] = {}
         self._failed_at: dict[PeerId, Seconds] = {}
         self._verdicts: dict[PeerId, dict[PeerId, SpotVerdict]] = {}
@@ -58,35 +60,51 @@ class Standings:
         """Return the examples a second that checks bear out for a member; 0 if there are none."""
         return self._speeds.get(peer, 0.0)
 
-    def on_record(self, record: Record) -> None:
-        """Take a leader's word. A member that has standing takes it only from another that has."""
-        me = self._ctx.me
-        if record.author == me or (self.has(me) and not self.has(record.author)):
+    def on_record(self, record: Record, *, is_current: bool) -> None:
+        """Take a trusted leader's word. Another's only adds standing, and trusted members ignore it."""
+        me, trusted = self._ctx.me, self._ctx.board.brief.trusted
+        for peer in record.members if is_current else ():
+            remember(self._seen_at, peer, self._ctx.now, STANDING_MAX)
+        is_trusted = record.author in trusted
+        if record.author == me or (not is_trusted and me in trusted):
             return
-        standing, failing = (
-            dict.fromkeys(record.with_standing),
-            dict.fromkeys(record.named_by(record.failing)),
-        )
-        for peer in record.members:
-            self._set(peer, has_passed=peer in standing, is_full=True)
-            self._set_failed(peer, has_failed=peer in failing)
+        if is_trusted or self.has(record.author) or not self.has(me):
+            for peer in record.with_standing:
+                self._admit(peer, has_standing=True)
+        for peer in record.named_by(record.unproven) if is_trusted else ():
+            self._shut_out(peer, has_failed=False)
+        for peer in record.named_by(record.failing) if is_trusted else ():
+            self._shut_out(peer, has_failed=True)
 
     def on_verdicts(self, judge: PeerId, verdicts: Iterable[SpotVerdict], here: Collection[PeerId]) -> None:
-        """Weigh a judge's verdicts against those of the others that are `here`, in the round."""
+        """Count a judge's verdicts with those of the others that are `here`, in the round."""
         if not (self.has(judge) and judge in here):  # it repeats them once it is in the round
             return
+        lately = [peer for peer, at in self._seen_at.items() if self._ctx.now - at < LATELY_S]
+        voters = dict.fromkeys(filter(self.has, (*here, *lately)))
         for verdict in verdicts:
             peer = verdict.peer
-            if peer == judge or peer not in here:
+            if peer == judge or peer not in here or not self._is_visitor(peer):
                 continue
-            remember(self._verdicts, peer, self._verdicts.get(peer, {}) | {judge: verdict}, 2 * MEMBERS_MAX)
-            found = self._verdicts[peer] = self._on(peer, here)
-            against = [one for one, said in found.items() if not said.passes]
-            weight = sum(map(self._weight, found)) / 2
-            has_passed = all(map(self._is_visitor, against)) and sum(map(self._weight, against)) < weight
-            self._set(peer, has_passed=has_passed, is_full=any(one.is_full for one in found.values()))
-            self._set_failed(peer, has_failed=not (has_passed or self.has(peer)))
-            self._believe(judge, verdict, has_passed=has_passed)
+            found = self._verdicts.get(peer, {}) | {judge: verdict}
+            found = {one: said for one, said in found.items() if one in here and self.has(one)}
+            remember(self._verdicts, peer, found, 2 * MEMBERS_MAX)
+            self._decide(peer, found, len(voters))
+            self._believe(judge, verdict)
+
+    def _decide(self, peer: PeerId, found: Mapping[PeerId, SpotVerdict], voters: int) -> None:
+        trusted = [said for judge, said in found.items() if judge in self._ctx.board.brief.trusted]
+        heard = trusted or list(found.values())
+        against = sum(not one.passes for one in heard)
+        passing = len(heard) - against
+        full = sum(one.passes and one.is_full for one in heard)
+        needed = 1 if trusted else voters // 2 + 1
+        if against >= needed:
+            self._shut_out(peer, has_failed=True)
+        elif passing >= needed or (passing > against and not self.has_failed(peer)):
+            self._admit(peer, has_standing=full >= needed)
+        else:
+            self._passed.pop(peer, None)
 
     def has_failed(self, peer: PeerId) -> bool:
         return self._ctx.now - self._failed_at.get(peer, -math.inf) < FAILED_S
@@ -97,33 +115,25 @@ class Standings:
             return list(filter(self.has_failed, members))
         return [peer for peer in members if not (self.has(peer) or peer in self._passed)]
 
-    def _on(self, peer: PeerId, here: Collection[PeerId]) -> dict[PeerId, SpotVerdict]:
-        found = self._verdicts.get(peer, {})
-        return {judge: said for judge, said in found.items() if judge in here and self.has(judge)}
-
     def _is_visitor(self, peer: PeerId) -> bool:
         return self._ctx.board.brief.is_visitor(peer)
 
-    def _weight(self, judge: PeerId) -> float:
-        return 1.0 if self._is_visitor(judge) else KNOWN_WEIGHT
+    def _admit(self, peer: PeerId, *, has_standing: bool) -> None:
+        """Let a member's updates count. One that has standing keeps it while it slows down."""
+        self._failed_at.pop(peer, None)
+        if not self.has(peer):
+            remember(self.held if has_standing else self._passed, peer, None, STANDING_MAX)
 
-    def _set(self, peer: PeerId, *, has_passed: bool, is_full: bool) -> None:
-        if not has_passed:
-            self.held.pop(peer, None)
-            self._passed.pop(peer, None)
-        elif not is_full:  # one that has standing keeps it while it slows down
-            remember(self._passed, peer, None, STANDING_MAX)
-        elif not self.has(peer):
-            remember(self.held, peer, None, STANDING_MAX)
-
-    def _set_failed(self, peer: PeerId, *, has_failed: bool) -> None:
+    def _shut_out(self, peer: PeerId, *, has_failed: bool) -> None:
+        self.held.pop(peer, None)
+        self._passed.pop(peer, None)
+        self._failed_at.pop(peer, None)
         if has_failed:
             remember(self._failed_at, peer, self._ctx.now, STANDING_MAX)
-        else:
-            self._failed_at.pop(peer, None)
 
-    def _believe(self, judge: PeerId, verdict: SpotVerdict, *, has_passed: bool) -> None:
+    def _believe(self, judge: PeerId, verdict: SpotVerdict) -> None:
         speed = verdict.examples_per_s
         if self._is_visitor(judge):  # nor does it lower what others have found, or it could stretch the run
             speed = max(min(speed, self.speed(judge)), self.speed(verdict.peer))
-        remember(self._speeds, verdict.peer, speed if has_passed else 0.0, STANDING_MAX)
+        counts = self.has(verdict.peer) or verdict.peer in self._passed
+        remember(self._speeds, verdict.peer, speed if counts else 0.0, STANDING_MAX)
