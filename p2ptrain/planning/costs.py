@@ -11,6 +11,7 @@ from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.summaries import ADAPTER_DIRECTIONS
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategies.diloco.history.sources import SERVED_ARRIVALS
 
 UPLINK = 20e6 / 8
 """Bytes a second of the home uplink that a plan assumes."""
@@ -55,7 +56,7 @@ _INPUT_SHARE = 0.33
 _USUAL_SIGNAL = 0.1
 """The scale model's, for a model whose critical batch is not known."""
 
-_BUDGET_ROOM, _SERVED_ARRIVALS = 1.5, 2
+_BUDGET_ROOM = 1.5
 """A member may have to take over the slices of others, and to serve newcomers."""
 
 
@@ -210,7 +211,7 @@ class Costs:
     def _served_per_day(self) -> float:
         each = min(self.downloaded_data(1), self._plan.step_bytes * DAY_S / self._plan.step_s)
         data = max(2, self._plan.people) * min(each, self.founders_bytes)
-        return _SERVED_ARRIVALS * self.joining_bytes + data + self.founders_bytes  # a server fetches it all
+        return SERVED_ARRIVALS * self.joining_bytes + data + self.founders_bytes  # a server fetches it all
 
     @property
     def _data_bytes(self) -> int:

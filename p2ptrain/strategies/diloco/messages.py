@@ -19,6 +19,8 @@ MEMBERS_MAX = 256
 SLICES_MAX = 32
 """More aggregators would add messages and hardly save time."""
 
+BUSY_MAX = 4
+
 TRIALS_PER_SLICE = 16
 """A lone judge must download the whole update of each member that waits for it."""
 
@@ -33,7 +35,11 @@ TERMS_MAX = 256
 PARTS_MAX = 64
 """A snapshot has a part for each fragment."""
 
-HOLDERS_MAX = 16
+WRITERS = 12
+"""Without a server, or beside more members than this, so many write a snapshot too. It is the same on all."""
+
+PULLS_MAX = 8
+"""The parts that a member downloads at once."""
 
 EXAMPLES_MAX = 2**32
 
@@ -131,7 +137,7 @@ class Record(Message, frozen=True):
     step_s: members size their batches so that a step takes this long; 0 if not known.
     step: the steps of the median member, which a latecomer's learning rate follows.
     checked, check: a recent round, and the hash of the shared weights after its record.
-    wants_snapshot: the first members write a snapshot after this record.
+    wants_snapshot: the last `WRITERS` that are weighed write a snapshot after this record.
     final: the rounds of the run's last cycle so far, so that a new leader can finish it.
     author, term: its leader, and that leader's `Term`.
     is_keyframe: all round their shared weights after it.
@@ -194,6 +200,13 @@ class Record(Message, frozen=True):
     def on_trial(self) -> list[PeerId]:
         """The waiting members that send their updates, to have them checked."""
         return self.named_by(self.waiting)[: TRIALS_PER_SLICE * len(self.slices)]
+
+    @property
+    def busy(self) -> list[PeerId]:
+        """The aggregators, if they are so few that a round fills their uplinks and a server can stand in."""
+        return (
+            [one.aggregator for one in self.slices] if self.servers and len(self.slices) <= BUSY_MAX else []
+        )
 
     def unproven_among(self, peers: Sequence[PeerId]) -> tuple[int, ...]:
         """Return the indices of those that have no standing, if any of the others has."""
@@ -441,10 +454,10 @@ class Holder(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Holders(Message, frozen=True):
-    """The leader tells a member that downloads a snapshot where its parts are."""
+    """The leader tells a member which parts of a snapshot to fetch now, and from whom."""
 
     snapshot: Digest
-    holders: Annotated[tuple[Holder, ...], Meta(max_length=HOLDERS_MAX)]
+    holders: Annotated[tuple[Holder, ...], Meta(max_length=PULLS_MAX)]
 
 
 # -- judging weights -------------------------------------------------------------------------------------

@@ -172,7 +172,8 @@ class Recovery:
         if self._has_risen_for_all:
             self._member.common_rise_at = self._ctx.now
             is_doubtful |= not self._alarm.has_accepted(self._now(loss), self._own.step)
-        if is_doubtful or not math.isfinite(loss) or self._better_snapshot(loss):
+        is_due = (is_doubtful or self._better_snapshot(loss)) and not self._suspects
+        if is_due or not math.isfinite(loss):
             self._measure()
 
     def go_on(self) -> None:
@@ -363,9 +364,11 @@ class Recovery:
         good = self._better_snapshot(loss) or self._best
         if found.own.overfits(found.best) and not self._better_snapshot(found.best.validation):
             self._accept(loss)
+        elif not checked and self._suspect_visitors(found):
+            pass
         elif is_explained or (good is not None and (is_ruined(loss, good.loss) or self._has_risen_for_all)):
             self._conclude(found, loss)
-        elif not ((not checked and self._suspect_visitors(found)) or self._defer(found)):
+        elif not self._defer(found):
             self._member.out.add(Note("probation_began", {"loss": loss}))
             probation = self._begin_probation(failures=0)
             if not probation.others:  # or it measures anew, since a last mean of theirs may be on its way
@@ -378,7 +381,8 @@ class Recovery:
     def _suspect_visitors(self, found: Losses) -> bool:
         """Have the visitors checked if the shared weights have risen; return whether to wait for that.
 
-        A probation would take this member's checks and its vote out of the rounds.
+        A probation would take this member's checks and its vote out of the rounds. After a rollback, the
+        culprits would only spoil the weights again.
         """
         member, record = self._member, self._rounds.record
         shared = found.shared.validation
@@ -388,7 +392,7 @@ class Recovery:
             return False
         if not self._suspects and any(map(member.is_visitor, record.weighed)):
             self._suspects = list(filter(member.is_visitor, record.weighed))
-            self._rounds.judge.doubt()
+            self._rounds.judge.doubt(self._suspects, record)
         return bool(self._suspects)
 
     def _defer(self, found: Losses) -> bool:

@@ -120,13 +120,13 @@ class Answers:
             if said.wants_snapshot and offer.position.digest == said.snapshot:
                 remember(self._begun, peer, said.snapshot, MEMBERS_MAX)
                 self._rations.on_begun(peer)
-                return member.out.send(peer, self._sources.holders(peer, offer))
+                return self._sources.serve(peer, offer)
         if said.wants_snapshot:
             if chosen := self._choose(peer, said):
                 if rest_s := self._rations.request(peer, chosen):
                     return self._places.turn_away(peer, Wait(WaitFor.RATION, rest_s))
                 member.out.send(peer, replace(chosen, carried=self._witnesses()))
-                return member.out.send(peer, self._sources.holders(peer, chosen))
+                return self._sources.serve(peer, chosen)
             self._prepare()
         # From the ancestry alone, the peer may find that it need only undo a few records.
         label = member.label

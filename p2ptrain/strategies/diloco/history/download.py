@@ -1,10 +1,9 @@
-"""Downloads a snapshot part by part, from whoever has them, and tests its loss.
+"""Downloads a snapshot part by part, from the sources that the leader names, and tests its loss.
 
 Parts that have arrived stay on the disk, so a download that breaks goes on from there, also after a restart.
 """
 
 import math
-from collections import Counter
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
@@ -20,17 +19,12 @@ from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, PeerId
 from p2ptrain.strategies.diloco.history.evidence import Evidence, loss_limit
 from p2ptrain.strategies.diloco.history.losses import TRAINING_EXAMPLES, is_repeated
-from p2ptrain.strategies.diloco.messages import Holders, SnapshotOffer, bits_of, has_bit
+from p2ptrain.strategies.diloco.messages import PULLS_MAX, Holders, SnapshotOffer, bits_of, has_bit
 from p2ptrain.strategies.diloco.state.member import USUAL_RATE, Member, Rank
 from p2ptrain.strategies.diloco.state.rises import Measured, has_common_loss_risen, has_risen
 
-PULLS_MAX = 8
-"""Each source sends one part at a time, so a faster one sends more. A server sends two.
-
-The leader and servers are not asked for a part that so many others have, unless one of those has failed."""
-
-PATIENT_RATE = USUAL_RATE / 12
-"""Any other source is given up below this speed. The bytes that it has sent are kept."""
+PATIENT_RATE = USUAL_RATE / 6
+"""Below this speed, the leader is asked for the rest of a part in place of its source."""
 
 FAILURES_MAX = 8
 """Of the leader, in a row."""
@@ -59,6 +53,7 @@ class SnapshotDownload:
     """One attempt to fetch and test a snapshot.
 
     `then` learns its outcome, unless it is cancelled. `best` returns the member's best weights.
+    `report` tells the leader which parts are here.
 
     loss, own_loss: of the snapshot and of the member's weights; NaN until they have been measured.
     """
@@ -71,6 +66,7 @@ class SnapshotDownload:
         offer: SnapshotOffer,
         evidence: Evidence,
         then: Callable[[Outcome], None],
+        report: Callable[[], None],
     ) -> None:
         self.offer = offer
         self.evidence = evidence
@@ -78,7 +74,8 @@ class SnapshotDownload:
         self._best = best
         self._leader = leader
         self._then: Callable[[Outcome], None] | None = then
-        self._holders: dict[PeerId, bytes] = {}
+        self._report = report
+        self._sources: dict[int, PeerId] = {}
         self._pulls: dict[int, PeerId] = {}
         self._failed: dict[PeerId, None] = {}
         self._failures = 0
@@ -131,51 +128,40 @@ class SnapshotDownload:
 
     def on_holders(self, message: Holders) -> None:
         if message.snapshot == self.offer.position.digest:
-            self._holders = {one.peer: one.parts for one in message.holders}
+            parts = range(len(self.offer.parts))
+            self._sources = {
+                at: one.peer for one in message.holders for at in parts if has_bit(one.parts, at)
+            }
             self._go_on()
 
     def _go_on(self) -> None:
         member = self._member
-        while self._then is not None and self.is_downloading:
-            missing = [at for at, one in enumerate(self.offer.parts) if not member.pieces.holds(one)]
-            if not missing and self._limit is not None:
-                self.is_downloading = False
-                return self._test()
-            if self._failures >= FAILURES_MAX:
-                return self._end(Outcome.NOT_SENT)
-            choice = self._choose([at for at in missing if at not in self._pulls])
-            if choice is None:
-                return None
-            at, source = choice
-            piece = self.offer.parts[at]
-            self._pulls[at] = source
-            timeout_s = 30 + piece.size_bytes / (UPLOAD_MIN if source == self._leader else PATIENT_RATE)
-            then = partial(self._on_pulled, at)
-            member.pieces.pull(piece, [source], timeout_s, member.history.length, then)
+        if self._then is None or not self.is_downloading:
+            return None
+        missing = [at for at, one in enumerate(self.offer.parts) if not member.pieces.holds(one)]
+        if not missing and self._limit is not None:
+            self.is_downloading = False
+            return self._test()
+        if self._failures >= FAILURES_MAX:
+            return self._end(Outcome.NOT_SENT)
+        for at in missing:
+            if at in self._sources and at not in self._pulls and len(self._pulls) < PULLS_MAX:
+                self._pull(at)
         return None
 
-    def _choose(self, wanted: list[int]) -> tuple[int, PeerId] | None:
-        """Return the rarest part that an idle source has, so that a crowd soon has them all."""
-        member = self._member
-        rng = self._member.ctx.rng
-        if len(self._pulls) >= PULLS_MAX or not self._holders:
-            return None
-        busy = Counter(self._pulls.values())
-        usable = [peer for peer in self._holders if peer not in self._failed and member.is_present(peer)]
-        choices = []
-        for at in wanted:
-            holders = [peer for peer in usable if has_bit(self._holders[peer], at)]
-            others = [peer for peer in holders if peer != self._leader and not member.is_server(peer)]
-            asked = others if len(others) >= PULLS_MAX and not self._failed else holders
-            if idle := [peer for peer in asked if busy[peer] < 1 + member.is_server(peer)]:
-                choices.append((len(holders), rng.random(), at, rng.choice(idle)))
-        return min(choices)[2:] if choices else None
+    def _pull(self, at: int) -> None:
+        member, piece = self._member, self.offer.parts[at]
+        source = self._pulls[at] = self._leader if self._sources[at] in self._failed else self._sources[at]
+        timeout_s = 30 + piece.size_bytes / (UPLOAD_MIN if source == self._leader else PATIENT_RATE)
+        member.pieces.pull(piece, [source], timeout_s, member.history.length, partial(self._on_pulled, at))
 
     def _on_pulled(self, at: int, has_arrived: bool) -> None:
         source = self._pulls.pop(at)
         if has_arrived:
             self._failures = 0
             self._arrived = self._member.ctx.now
+            if self._then is not None:
+                self._report()
             self._go_on()
         elif source == self._leader:
             # The next `Holders` goes on, so that one short outage does not use up all attempts.

@@ -11,11 +11,12 @@ from p2ptrain.strategies.diloco.history.pace import Pace, pace_of, slice_rates
 from p2ptrain.strategies.diloco.history.seating import Seating
 from p2ptrain.strategies.diloco.history.surplus import Surplus
 from p2ptrain.strategies.diloco.history.tally import Count, Tally
-from p2ptrain.strategies.diloco.messages import EXAMPLES_MAX, WAIT_MAX_S, Mean, Ready, Record, Slice
+from p2ptrain.strategies.diloco.messages import EXAMPLES_MAX, WAIT_MAX_S, WRITERS, Mean, Ready, Record, Slice
 from p2ptrain.strategies.diloco.rounds.auditor import Auditor
 from p2ptrain.strategies.diloco.rounds.collector import Collector, OpenRound
 from p2ptrain.strategies.diloco.rounds.followers import Followers
 from p2ptrain.strategies.diloco.rounds.replica import Replica
+from p2ptrain.strategies.diloco.rounds.schedule import is_crowded
 from p2ptrain.strategies.diloco.state.member import Member
 
 GATHER_S: Seconds = 2.5
@@ -24,9 +25,9 @@ GATHER_S: Seconds = 2.5
 STRAGGLE_S: Seconds = 10.0
 """It waits up to this much longer for the last round's members, one of whom may have a later record."""
 
-BEHIND_MAX = 16
-"""Rounds slow down for at most this many members that catch up, or as many as take part. Otherwise new means
-could come faster than a crowd gets the old ones. A server's uplink is enough for one."""
+BEHIND_MAX = 2
+"""Rounds slow down for this many members that catch up, or as many as have slices. Otherwise new means could
+come faster than they get the old ones, which they pass on to each other. A server's uplink does for one."""
 
 
 class Leader:
@@ -129,8 +130,10 @@ class Leader:
         servers = len(followers.servers()) + member.serves
         slices = followers.slices(slice_rates(member, members, seats.waiting, servers)) if opens else ()
 
-        served = min(max(0, behind - followers.is_kept), max(BEHIND_MAX, len(members)))
-        pace = pace_of(member, members.values(), servers, served, len(slices))
+        served = min(max(0, behind - followers.is_kept), max(BEHIND_MAX, len(slices)))
+        weighed = len(members) - len(seats.waiting)
+        unserved = len(seats.waiting) * is_crowded(len(members), weighed, followers.keepers)
+        pace = pace_of(member, members.values(), servers, 2 * served - unserved, len(slices))
         if len(members) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
             member.round_s = member.round_s or pace.round_s
         interval = self._interval(pace, count.effective_members)
@@ -157,7 +160,7 @@ class Leader:
             step=median_low([one.step for one in members.values()] or [0]),
             checked=self._replica.check[0],
             check=self._replica.check[1],
-            wants_snapshot=is_keyframe and not followers.is_kept,
+            wants_snapshot=is_keyframe and (weighed > WRITERS or not followers.is_kept),
             final=min(final + bool(slices and is_final), limits.ROUND_MAX),
             author=self._ctx.me,
             term=self._term,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco.history import limits
 from p2ptrain.strategies.diloco.history.archiver import Archiver
 from p2ptrain.strategies.diloco.history.download import Outcome, SnapshotDownload
@@ -28,6 +28,7 @@ from p2ptrain.strategies.diloco.history.following import Following
 from p2ptrain.strategies.diloco.history.provisional import Provisional
 from p2ptrain.strategies.diloco.history.states import State, Upstream
 from p2ptrain.strategies.diloco.messages import (
+    PARTS_MAX,
     HistoryVerdict,
     Holders,
     Objection,
@@ -124,6 +125,8 @@ class Offers:
         if upstream is not None and upstream.peer == peer and download is not None:
             upstream.heard = self._ctx.now
             download.on_holders(message)
+            for holder in message.holders:
+                remember(self._following.replica.fellows, holder.peer, None, PARTS_MAX)
 
     def _on_unlinked(self, upstream: Upstream, offer: SnapshotOffer) -> None:
         """Undo the last few records if the histories differ only in those, or else ask for a snapshot."""
@@ -172,7 +175,7 @@ class Offers:
         if is_certain or is_likely:
             following.pass_followers(upstream.peer)  # their further rounds would be lost
         then = partial(self._on_tested, upstream, offer, signers)
-        download = SnapshotDownload(member, self._best, upstream.peer, offer, evidence, then)
+        download = SnapshotDownload(member, self._best, upstream.peer, offer, evidence, then, following.ask)
         return following.load(upstream, download)
 
     def _evidence(self, upstream: Upstream, offer: SnapshotOffer, signers: int, votes: Votes) -> Evidence:

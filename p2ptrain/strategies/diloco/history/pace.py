@@ -89,12 +89,12 @@ def slice_rates(
     return {peer: min(filter(None, (needed, one.rate, one.line / burst))) for peer, one in able.items()}
 
 
-def pace_of(member: Member, members: Collection[Ready], servers: int, served: int, slices: int) -> Pace:
+def pace_of(member: Member, members: Collection[Ready], servers: int, others: int, slices: int) -> Pace:
     """Return the times for a round of these members.
 
-    `servers` download the means beside the round's `members`, and `served` others twice as many.
+    The means go to the round's `members`, the `servers` and so many `others`, which may be negative.
     """
-    listeners = servers + 2 * served
+    listeners = servers + others
     chosen_s = planned_round_s(member, members, servers)
     # A newcomer has no speed yet, and would be the only full member among slow ones.
     step_s = schedule.usual([one.step_s for one in _full(member, [it for it in members if it.step_s > 1e-9])])

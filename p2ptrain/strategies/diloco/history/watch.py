@@ -7,12 +7,9 @@ from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.diloco.history.audits import Audits
 from p2ptrain.strategies.diloco.history.following import Following
 from p2ptrain.strategies.diloco.history.states import State
-from p2ptrain.strategies.diloco.messages import Mean, Record
+from p2ptrain.strategies.diloco.messages import WRITERS, Mean, Record
 from p2ptrain.strategies.diloco.rounds.auditor import Auditor, Verdict
 from p2ptrain.strategies.diloco.rounds.contributor import Contributor
-
-WRITERS = 8
-"""Without a server, the most senior members write a snapshot too. It is the same on all."""
 
 
 class Watch:
@@ -44,7 +41,7 @@ class Watch:
     def on_applied(self, record: Record) -> None:
         member = self._member
         is_current = member.history.tip.round - record.round <= 2 * member.overlap
-        is_asked = record.wants_snapshot and is_current and self._ctx.me in record.members[:WRITERS]
+        is_asked = record.wants_snapshot and is_current and self._ctx.me in record.weighed[-WRITERS:]
         if record.is_keyframe and (member.serves or record.author == self._ctx.me or is_asked):
             self._following.snapshots.write()
         if record.is_keyframe and is_current:

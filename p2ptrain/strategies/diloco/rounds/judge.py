@@ -46,7 +46,7 @@ VOTERS_MAX = 13
 """Beside more members with standing, visitors do not try to raise another to it. Most would have to."""
 
 RECHECK_CYCLES = 2
-"""A doubt lasts so long."""
+"""A member waits for its doubt to be settled for so many cycles, and the time of as many verdicts."""
 
 CLAIMS_MAX = 5
 DEADLINE_SHARE = 0.25
@@ -116,7 +116,8 @@ class Judge:
         self._blind_since = self._looked = 0
         self._due_round = self._due_samples = self._spent_samples = 0
         self._due_at = self._free_at = 0.0
-        self._doubted = -math.inf
+        self._suspects: dict[PeerId, None] = {}
+        self._doubted_until = 0.0
         self._waiting_since: dict[PeerId, int] = {}
         member.judges = member.can_check
 
@@ -124,20 +125,24 @@ class Judge:
     def _is_blind(self) -> bool:
         return len(self._sight) == SIGHT and fmean(self._sight) < CLEAR
 
-    def doubt(self) -> None:
-        """Check every visitor again, at once."""
-        self._doubted = self._rounds
-
     @property
-    def _has_doubt(self) -> bool:
-        return self._rounds - self._doubted < RECHECK_CYCLES * self._member.fragments
+    def _verdict_s(self) -> Seconds:
+        return VERDICT_GRADIENTS * self._member.work.step_s / self._member.work.batch
+
+    def doubt(self, peers: Collection[PeerId], record: Record) -> None:
+        """Check these members again, as soon as they are in a round."""
+        cycle_s = self._member.fragments * record.round_s
+        self._doubted_until = self._ctx.now + RECHECK_CYCLES * (cycle_s + self._verdict_s)
+        self._suspects = dict.fromkeys(peers)
 
     @property
     def is_rechecking(self) -> bool:
-        """Whether a visitor counts that has not passed here since the doubt began."""
-        weighed = self._record.weighed if self._record and self._has_doubt else ()
-        cases = [self._cases.get(peer) for peer in filter(self._member.is_visitor, weighed)]
-        return not all(one and one.passing.passes and one.judged > self._doubted for one in cases)
+        """Whether a verdict on a doubted member may yet come, here or from other judges."""
+        weighed = self._record.weighed if self._record else ()
+        is_open = any(map(self._ctx.is_available, self._suspects)) or any(
+            case.passing.passes is False and peer in weighed for peer, case in self._cases.items()
+        )
+        return is_open and self._ctx.now < self._doubted_until and not self._is_blind
 
     def on_record(self, record: Record, *, has_slice: bool) -> None:
         """Repeat the verdicts in every cycle and to a new leader, and say whether anybody should wait."""
@@ -146,6 +151,8 @@ class Judge:
         self._rounds += 1
         waiting = record.named_by(record.waiting)
         self._waiting_since = {peer: self._waiting_since.get(peer, self._rounds) for peer in waiting}
+        for peer in record.named_by(record.failing):
+            self._suspects.pop(peer, None)
         is_new = before is None or before.leader != record.leader
         if is_new or len(self._deciders(record)) > 1 or self._rounds - self._told >= member.fragments:
             self._told = self._rounds
@@ -164,8 +171,7 @@ class Judge:
         people = plan.people if plan and plan.people and member.goal_work else 1
         run_s = member.goal / people * member.work.step_s or math.inf
         patience_s = max(WAIT_CYCLES * member.fragments * record.round_s, min(PATIENCE_S, RUN_SHARE * run_s))
-        verdict_s = VERDICT_GRADIENTS * member.work.step_s / member.work.batch
-        return verdict_s * max(1.0, 2 * math.log2(people)) > patience_s
+        return self._verdict_s * max(1.0, 2 * math.log2(people)) > patience_s
 
     def on_mean(
         self,
@@ -196,14 +202,14 @@ class Judge:
     def _open_cases(self, record: Record, ring: Sequence[PeerId]) -> Collection[PeerId]:
         """Return the visitors that need this member's verdict, wherever they are in the ring."""
         me, standing = self._ctx.me, dict.fromkeys(record.with_standing)
-        if not self._ctx.board.brief.is_visitor(me) or (me in standing and self._has_doubt):
+        if not self._ctx.board.brief.is_visitor(me):
             return dict.fromkeys(filter(self._member.is_visitor, record.members))
         if me not in standing:
             return ()
         if self._gives_standing(record):
-            return dict.fromkeys(record.named_by(record.unproven))
+            return self._suspects | dict.fromkeys(record.named_by(record.unproven))
         ring = [one for one in ring if one in standing]
-        return {
+        return self._suspects | {
             peer: None
             for peer, since in self._waiting_since.items()
             if self._rounds - since > self._member.fragments or me in _following(peer, ring)[:FIRST_JUDGES]
@@ -274,7 +280,7 @@ class Judge:
             return True  # it may have been a mistake
         if passing.passes is False or (passing.passes is None and self._member.standings.has_failed(peer)):
             return passing.is_promising
-        if self._has_doubt and case.judged <= self._doubted:
+        if peer in self._suspects:
             return True
         if passing.passes is None and peer in awaited:
             return True
@@ -317,6 +323,9 @@ class Judge:
                 and self._rounds - self._looked < member.fragments
             )
             self._begin(chosen if own is None or is_sure else [*chosen, own], is_urgent=bool(urgent))
+        elif own and record.waiting and len(self._sight) < SIGHT and max(self._sight, default=0.0) < CLEAR:
+            # A newcomer's claims take up to half a cycle. It should not wait so long for a blind judge.
+            self._begin([own], is_urgent=True)
 
     def _turn(self, peer: PeerId) -> tuple[int, bool, PeerId]:
         """Order members by the cycle in which they came. Within one, each judge begins with another."""
@@ -391,7 +400,8 @@ class Judge:
         scores = {one.peer: it for one, it in zip(claims, reply.scores, strict=True) if it is not None}
         if (own := scores.pop(self._ctx.me, None)) is not None:
             self._own_size = check.seen.sightings[self._ctx.me].delivery.examples
-            self._see(own if scores else 0.0)  # without the others' shards it sees nothing either
+            # Without the others' shards it sees nothing either.
+            self._see(own if scores or len(claims) == 1 else 0.0)
         elif claims[-1].peer == self._ctx.me:  # the loss reaches none of the values that were compared
             for _ in range(1 if self._sight else SIGHT):  # nobody waits while it finds that out again
                 self._see(0.0)
@@ -429,6 +439,7 @@ class Judge:
         )
         case.verdict = SpotVerdict(claim.peer, passes, is_full, speed if passes else 0.0)
         case.judged = self._rounds
+        self._suspects.pop(claim.peer, None)
         return True
 
 

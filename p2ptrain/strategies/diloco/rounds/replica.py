@@ -15,6 +15,7 @@ from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategies.diloco.messages import Mean, Position, Record, SnapshotOffer, Term
 from p2ptrain.strategies.diloco.rounds.auditor import Auditor, Verdict
 from p2ptrain.strategies.diloco.rounds.contributor import Contributor
+from p2ptrain.strategies.diloco.rounds.schedule import is_crowded
 from p2ptrain.strategies.diloco.state.ancestry import Label
 from p2ptrain.strategies.diloco.state.member import Member
 
@@ -26,8 +27,8 @@ AHEAD = 6
 SOURCES = 5
 """Members that are asked for an old mean before the leader is. Those that catch up have many of them too."""
 
-CROWD = 4
-"""Where the members are so many times those that count, the others would use up the aggregators' traffic."""
+SERVER_LINES = 4
+"""A server gets this many times as many requests as a member (guess)."""
 
 PULLS_MAX = 4
 PULL_AGAIN_S = 1.0
@@ -65,6 +66,7 @@ class Replica:
     leader: the member that this one last followed.
     check: the last applied round, and the hash of the shared weights after it.
     newest: the latest round that the leader is known to have reached.
+    fellows: those from whom it has its snapshot. They have replayed the same means.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class Replica:
         self._downloads: dict[int, Download] = {}
         self._applying: Record | None = None
         self.newest = 0
+        self.fellows: dict[PeerId, None] = {}
         self._undone: Sequence[Record] = ()
 
     def resume(self, records: Sequence[Record], then: Then) -> None:
@@ -227,7 +230,7 @@ class Replica:
     def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
         """Return the members to ask for a mean, in order.
 
-        A round's aggregators serve its members. Latecomers ask any of those, or a server if they are few.
+        A round's aggregators serve its members. Latecomers ask whoever has an idle uplink.
         """
         member = self._member
         ctx = self._ctx
@@ -239,12 +242,15 @@ class Replica:
         was_counted_on = member.serves or (opening is not None and _is_served(ctx.me, opening))
         if is_new and was_counted_on:
             return [mean.slice.aggregator, self.leader]
-        able = latest.weighed if latest else ()
-        others = [*member.servers()[: len(able) < SOURCES], *ctx.rng.sample(able, min(SOURCES, len(able)))]
+        members, busy = (latest.members, latest.busy) if latest else ((), [])
+        servers = member.servers()[:1]
+        spared = (*busy, *servers, ctx.me)
+        able = [peer for peer in dict.fromkeys((*members, *self.fellows)) if peer not in spared]
+        others = [*servers[: len(able) < SOURCES], *ctx.rng.sample(able, min(SOURCES, len(able)))]
         # Requests pile up at a source whose uplink is full, so the next ones go elsewhere.
         asked = member.pieces.asked_first()
-        others.sort(key=lambda peer: asked[peer] / (CROWD if member.is_server(peer) else 1))
-        return [*others, mean.slice.aggregator, self.leader]
+        others.sort(key=lambda peer: (asked[peer] + 1) / (SERVER_LINES if member.is_server(peer) else 1))
+        return [*others, *servers, mean.slice.aggregator, self.leader]
 
     def _many_sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
         member = self._member
@@ -362,5 +368,7 @@ class Replica:
 
 def _is_served(peer: PeerId, opening: Record) -> bool:
     """Return whether a round's aggregators send a member their means."""
-    is_crowd = opening.servers and len(opening.members) > CROWD * len(opening.weighed)
-    return peer in (opening.weighed if is_crowd else opening.members)
+    weighed = opening.weighed
+    return peer in (
+        weighed if is_crowded(len(opening.members), len(weighed), opening.servers) else opening.members
+    )

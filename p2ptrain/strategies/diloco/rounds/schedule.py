@@ -21,6 +21,8 @@ DRIFT_STEPS = 150
 UNLIKE_MAX = 8.0
 """Step times are claims too, and batches differ from the task's by at most this factor."""
 
+CROWD = 4
+
 ROUND_MIN_S = 0.25
 CYCLE_S_PER_MEMBER = 1.0
 """Each round costs a member a few messages for every other member. These bound their rate."""
@@ -49,6 +51,11 @@ def cut_slices(weights: Mapping[PeerId, float], most: int, rng: Random) -> tuple
     ends = [round(WHOLE * so_far / sums[-1]) for so_far in sums]
     spans = zip(peers, [0, *ends], ends, strict=False)
     return tuple(Slice(peer, begin, end) for peer, begin, end in spans if begin < end)
+
+
+def is_crowded(members: int, weighed: int, servers: int) -> bool:
+    """Return whether those who wait get their means from a server and each other, not from aggregators."""
+    return servers > 0 and members > CROWD * weighed
 
 
 def sent_bytes(fragment_bytes: float, members: int, slices: int) -> float:
