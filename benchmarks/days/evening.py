@@ -6,6 +6,7 @@ The plan is for twelve people, two weeks and `350m`. Members have 20 Mbit/s, and
 there are 8 fragments in place of 32, ticks and gossip are rarer, and the invariants are not checked.
 """
 
+import gc
 from collections import Counter
 from random import Random
 from unittest.mock import patch
@@ -94,6 +95,7 @@ class Evening(days.Run):
 @click.option("--stay", default=80, help="In minutes.")
 @click.option("--seeds", default="1,2")
 def main(people: int, stay: int, seeds: str) -> None:
+    gc.set_threshold(1_000_000)  # or collecting takes a good part of the time
     for seed in map(int, seeds.split(",")):
         run = Evening(people, 60.0 * stay, seed=seed).finish()
         store({"people": people, "stay": stay, "seed": seed} | run.figures())

@@ -312,8 +312,7 @@ class Judge:
         )
         hurried = claims if self._may_hurry(record) else ()
         urgent = [peer for peer in hurried if self._is_urgent(peer, awaited)]
-        # Doubtful members that count come first. Of those that wait, the promising ones do.
-        urgent.sort(key=lambda peer: (self._is_suspect(peer) != (peer in weighed), *self._turn(peer)))
+        urgent.sort(key=lambda peer: self._turn(peer, is_weighed=peer in weighed))
         routine = sorted(claims, key=lambda peer: self._cases[peer].checked) if is_due else []
         room = self._room(record)
         if chosen := [claims[peer] for peer in urgent[: max(2, room)] or routine[:room]]:
@@ -327,13 +326,17 @@ class Judge:
             # A newcomer's claims take up to half a cycle. It should not wait so long for a blind judge.
             self._begin([own], is_urgent=True)
 
-    def _turn(self, peer: PeerId) -> tuple[int, bool, PeerId]:
-        """Order members by the cycle in which they came. Within one, each judge begins with another."""
-        return self._cases[peer].came // self._member.fragments, peer < self._ctx.me, peer
+    def _turn(self, peer: PeerId, *, is_weighed: bool) -> tuple[bool, bool, int, bool, PeerId]:
+        """Return a key that sorts the urgent checks.
 
-    def _is_suspect(self, peer: PeerId) -> bool:
+        Doubtful members that count come first, and of those that wait the promising ones. Among those that
+        came in one cycle, each judge begins with another.
+        """
         case = self._cases[peer]
-        return case.is_left_out or case.passing.passes is False or case.passing.is_doubtful
+        looks_bad = case.is_left_out or case.passing.passes is False or case.passing.is_doubtful
+        is_late = (looks_bad or peer in self._suspects) != is_weighed
+        came = case.came // self._member.fragments
+        return is_late, looks_bad != is_weighed, came, peer < self._ctx.me, peer
 
     @property
     def _examples(self) -> int:
