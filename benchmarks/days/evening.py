@@ -3,33 +3,29 @@
     python -m benchmarks.days.evening --people 200 --stay 80 --seeds 1,2
 
 The plan is for twelve people, two weeks and `350m`. Members have 20 Mbit/s, and the server 100. To save time
-there are 8 fragments in place of 32, ticks and gossip are rarer, and the invariants are not checked.
+there are 8 fragments in place of 32, which `--fragments` changes.
 """
 
 import gc
 from collections import Counter
 from random import Random
-from unittest.mock import patch
 
 import click
-from msgspec.structs import replace
 
-from benchmarks.days import run as days
+from benchmarks.days.quick import QuickRun
+from benchmarks.days.run import Settings
 from benchmarks.days.schedules import HOUR, Visit
 from benchmarks.store import store
-from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.history_checks import engine_of
-from p2ptrain.strategies.diloco.history import engine
 from p2ptrain.strategies.diloco.messages import WaitFor
 
 FIRST_S = 8 * 60.0
 LOOK_S = 10.0
-TICK_S = 6.0
 
 PLAN = {"plan": "group", "members": 12, "days": 14, "zones": 1, "done": 1e9, "step_s": (3.55,)}
 
 
-class Evening(days.Run):
+class Evening(QuickRun):
     """The founder is there throughout. Each visitor stays within an eighth of `stay_s`.
 
     seconds: how long visitors have been there (`all`), and how long of that they `waited` for weights.
@@ -37,8 +33,7 @@ class Evening(days.Run):
 
     def __init__(self, people: int, stay_s: float, within_s: float = 45 * 60.0, **settings: object) -> None:
         self._crowd = people, stay_s, within_s
-        with patch.object(days, "InvariantChecker"):
-            super().__init__(days.Settings(**PLAN | {"parameters": 350e6, "fragments": 8} | settings))
+        super().__init__(Settings(**PLAN | {"parameters": 350e6, "fragments": 8} | settings))
         self.seconds: Counter[str] = Counter()
         self.rationed: set[int] = set()
         self.failed: set[int] = set()
@@ -53,17 +48,6 @@ class Evening(days.Run):
             for at, begin in enumerate(begins)
         ]
         return [Visit(0, 0.0, max(one.end for one in visits)), *visits]
-
-    def make_manifest(self) -> Manifest:
-        return replace(super().make_manifest(), spread_config={"period_s": 60.0})
-
-    def until(self, hours: float) -> Evening:
-        with patch.object(engine, "TICK_S", TICK_S):
-            return super().until(hours)
-
-    def finish(self) -> Evening:
-        with patch.object(engine, "TICK_S", TICK_S):
-            return super().finish()
 
     def _look(self) -> None:
         self.world.after(LOOK_S, self._look)
@@ -93,12 +77,13 @@ class Evening(days.Run):
 @click.command(help=__doc__)
 @click.option("--people", default=200)
 @click.option("--stay", default=80, help="In minutes.")
+@click.option("--fragments", default=8)
 @click.option("--seeds", default="1,2")
-def main(people: int, stay: int, seeds: str) -> None:
+def main(people: int, stay: int, fragments: int, seeds: str) -> None:
     gc.set_threshold(1_000_000)  # or collecting takes a good part of the time
     for seed in map(int, seeds.split(",")):
-        run = Evening(people, 60.0 * stay, seed=seed).finish()
-        store({"people": people, "stay": stay, "seed": seed} | run.figures())
+        run = Evening(people, 60.0 * stay, fragments=fragments, seed=seed).finish()
+        store({"people": people, "stay": stay, "fragments": fragments, "seed": seed} | run.figures())
 
 
 if __name__ == "__main__":

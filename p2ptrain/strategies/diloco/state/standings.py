@@ -71,7 +71,9 @@ class Standings:
         if is_trusted or self.has(record.author) or not self.has(me):
             for peer in record.with_standing:
                 self._admit(peer, has_standing=True)
-        for peer in record.named_by(record.unproven) if is_trusted else ():
+        # One that trains may only have been away when a member got its standing.
+        knows_all = is_trusted and not self._ctx.membership.trains(record.author)
+        for peer in record.named_by(record.unproven) if knows_all else ():
             self._shut_out(peer, has_failed=False)
         for peer in record.named_by(record.failing) if is_trusted else ():
             self._shut_out(peer, has_failed=True)
