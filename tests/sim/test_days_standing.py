@@ -9,6 +9,8 @@ from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco import messages
 from p2ptrain.strategies.diloco.history import seating, status
 from p2ptrain.strategies.diloco.messages import Confirmation, Contribution, SpotVerdict, SpotVerdicts, WaitFor
+from p2ptrain.strategies.diloco.recovery import Recovery
+from p2ptrain.strategies.diloco.rounds import judge as judge_module
 from p2ptrain.strategies.diloco.state import standings
 from tests.sim.days import (
     NEVER,
@@ -135,6 +137,54 @@ def test_a_verdict_from_outside_the_round_fails_nobody():
     assert not standings.has_failed(newcomer)
     standings.on_verdicts(judge, [SpotVerdict(newcomer, False, False, 0.0)], [judge, newcomer])
     assert standings.has_failed(newcomer)
+
+
+@pytest.mark.parametrize("voters", range(2, 9))
+def test_visitors_change_standing_only_by_more_than_half(voters):
+    run = days([online(FOUNDER, hours=(0, 1))], **FAST).until(0.005)
+    standings = engine_of(run.server).member.standings
+    newcomer, *judges = here = [PeerId(bytes([at] * 32)) for at in range(1 + voters)]
+    for judge in judges:
+        standings._admit(judge, has_standing=True)
+    for heard, judge in enumerate(judges[1:], 1):
+        standings.on_verdicts(judge, [SpotVerdict(judges[0], False, False, 0.0)], here)
+        assert standings.has(judges[0]) == (2 * heard <= voters)
+    standings._admit(judges[0], has_standing=True)
+    for heard, judge in enumerate(judges, 1):
+        standings.on_verdicts(judge, [SpotVerdict(newcomer, True, True, 1.0)], here)
+        assert standings.has(newcomer) == (2 * heard > voters)
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize("checks_first", [True, False])
+def test_visitors_that_go_bad_are_found_before_anybody_blames_itself(checks_first, monkeypatch):
+    monkeypatch.setattr(judge_module, "PASSED_SHARE", 1e-9)  # or a routine check might find them
+    if not checks_first:
+        monkeypatch.setattr(Recovery, "_suspect_visitors", lambda *_: False)
+    run = days([online(members(0, to=2), hours=(0, 1))], done=6e9, mishaps=NEVER).until(0.1)
+    founder, *bad = run.members
+    assert not record(run).unproven
+    for host in bad:
+        overlooks_faults(make_liar(host)).learner.harm = 0.3
+        host.learner.read_to, host.learner.start = 0, -(10**12)  # its updates are not of what it claims
+    standings = engine_of(run.server).member.standings
+
+    def blames_itself():
+        return bool(count(founder, "probation_began") or count(founder, "diverged"))
+
+    assert run.world.run_until(
+        lambda: all(standings.has_failed(one.peer) for one in bad) or blames_itself(), 1800
+    )
+    assert run.world.run_until(blames_itself, run.world.now + 200) != checks_first
+
+
+def test_nobody_waits_for_a_judge_that_could_have_known_that_it_is_blind():
+    run = days([online(FOUNDER, hours=(0, 1)), online(1, hours=(0.03, 1))], fragments=32, parameters=2e6)
+    run.members[0].learner._score = lambda claim, effect: None
+    assert run.world.run_until(lambda: record(run) and record(run).waiting, 600)
+    first = record(run).round
+    assert run.world.run_until(lambda: not record(run).waiting, 1200)
+    assert record(run).round - first < 8
 
 
 def test_a_blind_judge_shuts_nobody_out():

@@ -19,6 +19,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Dates, Manifest
 from p2ptrain.protocol.types import clean, plural
 from p2ptrain.protocol.validation import Size
+from p2ptrain.strategies.diloco.history.sources import SERVED_ARRIVALS
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 BUDGET = "limits.budget"
@@ -356,10 +357,13 @@ def traffic(manifest: Manifest, config: Config, budget: int) -> str:
     raised = f", for which {BUDGET} rises from {own} to {Size(budget)}" if budget > own else ""
     if manifest.plan and manifest.plan.people and manifest.tokens:
         group = GroupCosts(manifest)
+        serving = (
+            f", and up to {human_bytes(SERVED_ARRIVALS * Costs(manifest).joining_bytes)} a day to newcomers"
+        )
         if group.days < 1:
-            return f"about {human_bytes(group.sent)} in all{raised}"
+            return f"about {human_bytes(group.sent)} in all{serving}{raised}"
         daily = f"about {human_bytes(group.sent_a_day)} each way in {group.hours:g} h"
-        return f"{daily}, {human_bytes(group.sent)} in all{raised}"
+        return f"{daily}, {human_bytes(group.sent)} in all{serving}{raised}"
     if budget <= own and 0 < own < Costs(manifest).budget:
         return (
             f"about {own} of weights a day, by your {BUDGET}; the plan needs {Size(Costs(manifest).budget)}"

@@ -47,6 +47,12 @@ Use it when the model is too large for `gossip` to exchange often.
 # 8. Work is said to have reached a server only if a server has the history that it went into.
 # 9. Only a member whose own steps may do harm goes on probation, or one that judges provisional work.
 #
+# `tests/sim/test_verdict_stories.py` and `test_days_arrivals.py` test two about strangers.
+#
+# 10. Standing changes only by a trusted member, or by more than half of those that have it. When the shared
+#     loss rises, visitors are checked again before anybody blames itself.
+# 11. Every newcomer adds its uplink: whoever holds a part of a snapshot, or a mean, serves it.
+#
 # A member's states. `history/following.py` has one method for entering each.
 #
 #     OPENING    the trainer sets up the shared weights
@@ -89,6 +95,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #       when weights are spoilt            losses.py, with the limits in ../state/rises.py
 #       dated snapshots and rollbacks      archiver.py, loss_reporter.py, vote.py
 #       a member returns                   records.py, or offers.py and download.py; answers.py, snapshots.py
+#       who sends which part               sources.py
 #       who reads which examples           reading.py
 #       a member leaves, or rests          hand_over.py, resting.py
 #     rounds/                     one round: contribute, average, test, apply

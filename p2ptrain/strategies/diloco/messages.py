@@ -3,6 +3,7 @@
 import hashlib
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import lru_cache
 from typing import Annotated, ClassVar
 
 import msgspec
@@ -38,8 +39,7 @@ PARTS_MAX = 64
 WRITERS = 12
 """Without a server, or beside more members than this, so many write a snapshot too. It is the same on all."""
 
-PULLS_MAX = 8
-"""The parts that a member downloads at once."""
+HOLDERS_MAX = 16
 
 EXAMPLES_MAX = 2**32
 
@@ -215,12 +215,10 @@ class Record(Message, frozen=True):
         return found if len(found) < len(peers) else ()
 
     def named_by(self, bits: bytes) -> list[PeerId]:
-        number = int.from_bytes(bits, "little")
-        return [peer for at, peer in enumerate(self.members) if number >> at & 1] if number else []
+        return list(_divided(self.members, bits)[0]) if bits else []
 
     def _without(self, bits: bytes) -> tuple[PeerId, ...]:
-        named = dict.fromkeys(self.named_by(bits))
-        return tuple(peer for peer in self.members if peer not in named) if named else self.members
+        return _divided(self.members, bits)[1] if bits else self.members
 
     @property
     def leader(self) -> PeerId:
@@ -457,7 +455,7 @@ class Holders(Message, frozen=True):
     """The leader tells a member which parts of a snapshot to fetch now, and from whom."""
 
     snapshot: Digest
-    holders: Annotated[tuple[Holder, ...], Meta(max_length=PULLS_MAX)]
+    holders: Annotated[tuple[Holder, ...], Meta(max_length=HOLDERS_MAX)]
 
 
 # -- judging weights -------------------------------------------------------------------------------------
@@ -522,6 +520,14 @@ class Confirmation(Message, frozen=True):
 
     work: Natural
     is_good: bool
+
+
+@lru_cache(32)  # each piece of a round asks again
+def _divided(members: tuple[PeerId, ...], bits: bytes) -> tuple[tuple[PeerId, ...], tuple[PeerId, ...]]:
+    """Return the members whose bit is set, and the others."""
+    number = int.from_bytes(bits, "little")
+    named = dict.fromkeys(peer for at, peer in enumerate(members) if number >> at & 1)
+    return tuple(named), tuple(peer for peer in members if peer not in named)
 
 
 def bits_of(indices: list[int]) -> bytes:

@@ -19,7 +19,8 @@ from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, PeerId
 from p2ptrain.strategies.diloco.history.evidence import Evidence, loss_limit
 from p2ptrain.strategies.diloco.history.losses import TRAINING_EXAMPLES, is_repeated
-from p2ptrain.strategies.diloco.messages import PULLS_MAX, Holders, SnapshotOffer, bits_of, has_bit
+from p2ptrain.strategies.diloco.history.sources import PULLS_MAX
+from p2ptrain.strategies.diloco.messages import Holders, SnapshotOffer, bits_of, has_bit
 from p2ptrain.strategies.diloco.state.member import USUAL_RATE, Member, Rank
 from p2ptrain.strategies.diloco.state.rises import Measured, has_common_loss_risen, has_risen
 

@@ -16,11 +16,14 @@ from p2ptrain.coordination.budget import DAY_S
 from p2ptrain.protocol.limits import PEERS_MAX
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.diloco.messages import PULLS_MAX, Holder, Holders, Ready, SnapshotOffer, bits_of
+from p2ptrain.strategies.diloco.messages import Holder, Holders, Ready, SnapshotOffer, bits_of
 from p2ptrain.strategies.diloco.rounds.followers import Followers
 from p2ptrain.strategies.diloco.state.member import USUAL_RATE, Member
 
 SERVED_ARRIVALS = 2
+
+PULLS_MAX = 8
+"""The parts that a member downloads at once."""
 
 SOURCE_RATE_MIN = USUAL_RATE / 3
 """A newcomer would wait long for its last part from a slower uplink, and a tight budget is not spent on

@@ -43,7 +43,7 @@ class Watch:
         is_current = member.history.tip.round - record.round <= 2 * member.overlap
         is_asked = record.wants_snapshot and is_current and self._ctx.me in record.weighed[-WRITERS:]
         if record.is_keyframe and (member.serves or record.author == self._ctx.me or is_asked):
-            self._following.snapshots.write()
+            self._following.snapshots.write(lambda _: self._following.ask())  # a source from now on
         if record.is_keyframe and is_current:
             self._following.loss_reporter.on_keyframe(record.author)
         if is_current and len(record.members) > 1:
