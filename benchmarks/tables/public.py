@@ -66,6 +66,35 @@ def crowd() -> Rows:
 
 
 @table
+def evening() -> Rows:
+    yield (
+        *("people", "minutes each", "fragments", "time in the model", "time waiting for weights"),
+        *("rationed or failed", "GB from the server", "GB an hour from a member"),
+    )
+    runs: dict[tuple, dict] = {}
+    for one in stored("days.evening"):
+        runs.setdefault((one["people"], one["stay"], one["fragments"]), {})[one["seed"]] = one
+    for case, seeds in sorted(runs.items()):
+        found = list(seeds.values())
+        shares = (f"{listed([100 * one[key] for one in found], 1)} %" for key in ("share", "waited"))
+        wronged = sum(one["rationed"] + one["failed"] for one in found)
+        served, sent = [one["server_gb"] for one in found], [one["sent_gb_an_hour"][0] for one in found]
+        yield *case, *shares, wronged, listed(served, 1), listed(sent, 1)
+
+
+@table
+def gone_bad() -> Rows:
+    yield "the three", "test loss", "keep their standing", "probations of the others", "rollbacks"
+    runs: dict[str, dict] = {}
+    for one in stored("days.gone_bad"):
+        runs.setdefault(one["lie"], {})[one["seed"]] = one
+    for lie, seeds in runs.items():
+        keys = "has_standing", "honest_probations", "rollbacks"
+        counts = (listed([one[key] for one in seeds.values()], 0) for key in keys)
+        yield f"`{lie}`", listed([one["loss"] for one in seeds.values()], 3), *counts
+
+
+@table
 def spot_check() -> Rows:
     runs: dict[str, dict[str, list[float]]] = {}
     for one in stored("simulated.spot_check"):

@@ -127,7 +127,7 @@ def test_a_group_does_not_spend_a_short_run_waiting_for_its_judge(people, steps_
     plan = Plan(parameters=1000, device="", step_s=1.0, people=people)
     steps, step = people * steps_each, {"batch_size": 16, "context": 10}
     manifest = Manifest(name="j", task="text", task_config=step, tokens=160 * steps, plan=plan)
-    ctx = SimpleNamespace(me=ME, manifest=manifest, count=SimpleNamespace(planned=steps))
+    ctx = SimpleNamespace(me=ME, now=0.0, manifest=manifest, count=SimpleNamespace(planned=steps))
     ctx.board = SimpleNamespace(brief=Briefed())
     member = Member.of(ctx, Config(fragments=8), TrainerReady(0, 0, 1000, 1000, can_check=True))
     member.work.batch, member.work.step_s = 16, 1.0

@@ -25,9 +25,9 @@ GATHER_S: Seconds = 2.5
 STRAGGLE_S: Seconds = 10.0
 """It waits up to this much longer for the last round's members, one of whom may have a later record."""
 
-BEHIND_MAX = 2
-"""Rounds slow down for this many members that catch up, or as many as have slices. Otherwise new means could
-come faster than they get the old ones, which they pass on to each other. A server's uplink does for one."""
+BEHIND_PER_SLICE = 4
+"""Rounds slow down for so many members that catch up. Otherwise new means could come faster than they get the
+old ones, which they pass on to each other. A server's uplink is enough for one."""
 
 
 class Leader:
@@ -130,7 +130,7 @@ class Leader:
         servers = len(followers.servers()) + member.serves
         slices = followers.slices(slice_rates(member, members, seats.waiting, servers)) if opens else ()
 
-        served = min(max(0, behind - followers.is_kept), max(BEHIND_MAX, len(slices)))
+        served = min(max(0, behind - followers.is_kept), BEHIND_PER_SLICE * len(slices))
         weighed = len(members) - len(seats.waiting)
         unserved = len(seats.waiting) * is_crowded(len(members), weighed, followers.keepers)
         pace = pace_of(member, members.values(), servers, 2 * served - unserved, len(slices))
