@@ -14,9 +14,10 @@ Several sources are cut each by itself. `shards/mixture.py` and `batches/mixture
 Text that is not shared leaves `tokens/` as a plain torch `Dataset`, which the trainer batches like any other.
 Tables and pictures use all folders but `records/` and `tokens/`.
 
-A new corpus format goes into one of three places:
+A new corpus format goes into one of four places:
 
     another compression or archive     sources/packed.py
     another kind of file               records/record_files.py
+    text in a wrapping                 records/wrappings.py
     other fields in a record           records/formats.py
 """

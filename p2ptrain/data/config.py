@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from p2ptrain.data import kept
 from p2ptrain.data.own_files import DialectConfig, PretrainedConfig, check_choice, check_range
 from p2ptrain.data.personal import rules
-from p2ptrain.data.records.collection import Reader
+from p2ptrain.data.records.collection import READER, Reader
 from p2ptrain.data.storage.hub import SHORT_NAMES
 from p2ptrain.data.tokens.examples import HELD_MAX
 from p2ptrain.models.gpt import SCALE, SIZES, LlamaSize, size_named
@@ -44,6 +44,7 @@ class Config(PretrainedConfig, DialectConfig):
         conversations need.
     field: the only field or column to train on; by default the format is recognised.
     fields: your names for the usual fields and roles, as in `question:Frage,answer:Antwort`.
+    files: patterns for the only files of a folder that are read, as in `*.txt,src/*.py`.
     train_on: `answers`, or `all` tokens of the conversations of a `model` or a later stage.
     tied: share the input and output embeddings of a GPT from scratch; `pipeline` unties them.
     optimizer: by default `muon` from scratch, and `adamw` for a `model`.
@@ -77,6 +78,7 @@ class Config(PretrainedConfig, DialectConfig):
     bits: int = added_setting(0)
     edition: int = added_setting(0)
     fields: str = added_setting("")
+    files: str = added_setting("")
     train_on: str = added_setting("answers")
     start: str = added_setting("")
     form: str = added_setting("")
@@ -145,11 +147,17 @@ class Config(PretrainedConfig, DialectConfig):
         return rules.Rules() if self.data == "same" else rules.in_force()
 
     @property
+    def reader_in_force(self) -> int:
+        """An existing swarm that names no `reader` has the one before."""
+        return self.reader or READER - bool(self.schema)
+
+    @property
     def record_reader(self) -> Reader:
         way = kept.of_stage(self.start)
         usual = str(self.field), self.fields, self.dialect, self.splits and way.has_splits, self.knows_answers
         kinds = way.suffixes, way.has_records
-        return Reader(*usual, str(self.subset), *kinds, drops_duplicates=True, has_chats=way.has_chats)
+        reader = Reader(*usual, str(self.subset), *kinds, drops_duplicates=True, has_chats=way.has_chats)
+        return replace(reader, files=self.files, is_earlier=self.reader_in_force < READER)
 
     def reader_in_mix(self, place: str) -> Reader:
         """Return the reader for one of several sources.
@@ -158,7 +166,7 @@ class Config(PretrainedConfig, DialectConfig):
         """
         if not place.startswith(HUB_PREFIX):
             return replace(self.record_reader, subset="")
-        owner, name = place.removeprefix(HUB_PREFIX).partition("@")[0].split("/")[:2]
+        owner, name = re.split("[/@#]", place.removeprefix(HUB_PREFIX))[:2]
         if any(
             one.lower().startswith(f"{HUB_PREFIX}{owner}/{name}/".lower()) for one in SHORT_NAMES.values()
         ):

@@ -38,7 +38,7 @@ class OwnFilesConfig(Recipe):
     source, shards, data_bytes, data_licence: the same for shared data.
     splits: whether files and folders called train, validation or test are those splits.
     subset: of a data set on the hub, as `NAME`; or as `NAME:SPLIT` or `:SPLIT`, with the split to train on.
-    reader: has no effect. The fingerprints of stored checkpoints include it.
+    reader: derived: it numbers the rules by which a text is read, so that a swarm keeps its held-out text.
     """
 
     data: str = "own"

@@ -7,6 +7,7 @@ from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 
@@ -17,7 +18,7 @@ from p2ptrain.data.personal import replacing
 from p2ptrain.data.records.collection import Collection, Reader, collect
 from p2ptrain.data.records.kinds import END, BadRecordError, from_bytes
 from p2ptrain.data.records.plain import as_document
-from p2ptrain.data.shards import conversations, hub_survey, mixture
+from p2ptrain.data.shards import conversations, holding, hub_survey, mixture
 from p2ptrain.data.shards import dealing as shared_data
 from p2ptrain.data.shards import text as shards
 from p2ptrain.data.shards.text import Survey
@@ -25,11 +26,13 @@ from p2ptrain.data.sources.reading_report import ReadingReport, detail, notify
 from p2ptrain.data.sources.splits import key_of
 from p2ptrain.data.storage import supply
 from p2ptrain.data.storage.index import ShardIndex, load_index
-from p2ptrain.data.tokens import documents, examples, remembering
+from p2ptrain.data.tokens import documents, examples, remembering, repeats
 from p2ptrain.data.tokens.corpus import EXAMPLES_MAX, Corpus
 from p2ptrain.data.tokens.encoder import TextEncoder
 from p2ptrain.data.tokens.examples import Examples, ExampleSet
+from p2ptrain.data.tokens.sieve import Sieve
 from p2ptrain.display.formatting import human_bytes
+from p2ptrain.protocol.caveats import kinds_of
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.trainer.data import folders
@@ -72,7 +75,7 @@ def _own(cfg: Config) -> Collection:
 
 def _remembered(path: Path, reader: Reader) -> Collection:
     """Read files whose splits must outlast changes to them."""
-    ledger = remembering.ledger_for(path, reader.replacing)
+    ledger = remembering.ledger_for(path, reader)
     return replace(_collection(path, replace(reader, ledger=ledger)), source=key_of(os.fsencode(path)))
 
 
@@ -133,7 +136,8 @@ def _survey(source: Source, *, has_answers: bool) -> Survey:
         records = 0 if "document" in source.contents.kinds else sum(source.contents.kinds.values())
         return Survey(Corpus(source.file, size, ""), size, form=form, records=records)
     texts = _texts(source)
-    return Survey(texts["train"], sum(one.size for one in texts.values()), form=form)
+    size = repeats.in_corpus(texts["train"]).distinct_bytes + texts["validation"].size + texts["test"].size
+    return Survey(texts["train"], size, form=form)
 
 
 def digest(cfg: Config) -> str:
@@ -171,16 +175,26 @@ def found(cfg: Config, context_max: int) -> dict[str, Any]:
     )
     if cfg.data != SHARED:
         return {}
-    indices = [_documents_index(cfg, one) for one in _sources(cfg)]
+    sources = _sources(cfg)
+    held = list(map(_held_out, sources))
+    sieve = holding.sieve([text for one in held for text in one]) if len(sources) > 1 else None
+    indices = [_documents_index(cfg, *one, sieve) for one in zip(sources, held, strict=True)]
     shares = [one.share for one in surveyed.sources]
     return settings | shared_data.settings_of(mixture.index(surveyed.sources, indices, shares))
 
 
-def _documents_index(cfg: Config, source: Source) -> ShardIndex:
-    surveyed = _survey(source, has_answers=False)
-    if isinstance(source, Collection):
-        surveyed = replace(surveyed, held_out=tuple(map(shards.excerpt, list(_texts(source).values())[1:])))
-    return shards.build_index(surveyed, shared.windows(cfg), _held(cfg))
+def _held_out(source: Source) -> tuple[bytes, ...]:
+    if isinstance(source, Survey):
+        return source.held_out
+    return tuple(map(shards.excerpt, list(_texts(source).values())[1:]))
+
+
+def _documents_index(cfg: Config, source: Source, held: tuple[bytes, ...], sieve: Sieve | None) -> ShardIndex:
+    """The `sieve` has the held-out text of all sources, if there are several."""
+    surveyed = replace(_survey(source, has_answers=False), held_out=held)
+    index = shards.build_index(surveyed, shared.windows(cfg), _held(cfg), sieve)
+    caveats = remembering.caveats(source) if isinstance(source, Collection) else ()
+    return msgspec.structs.replace(index, caveats=kinds_of(caveats))
 
 
 def _found_conversations(cfg: Config, surveyed: Survey, context_max: int) -> dict[str, Any]:

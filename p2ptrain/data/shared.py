@@ -1,7 +1,7 @@
 """A member's examples from the text that its swarm shares. `reader.py` has cut it."""
 
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from p2ptrain.data import vocabulary
@@ -16,6 +16,7 @@ from p2ptrain.data.shards.text import DocumentWindows
 from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.data.storage import supply
 from p2ptrain.data.storage.index import ShardIndex, load_index
+from p2ptrain.data.tokens.sieve import Sieve
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
@@ -31,15 +32,22 @@ def _source(cfg: Config, index: ShardIndex, split: str) -> Source:
     reader = cfg.reader_in_mix(HUB_PREFIX + hub.repository) if cfg.sources else cfg.record_reader
     reader = replace(reader, fine_tunes=bool(cfg.answer_tokens))
     withheld = {one for text in held_out(index) for one in text.split(END)}
+    copies = holding.sieve(held_out(index)) if cfg.answer_tokens else _sieve(cfg.shards)
 
     def read(shard: int) -> bytes:
         records = HubRecords(hub, partial(supply.read, source=hub), reader, withheld)
         text = records.text(shard)
         for entry in (one for one in records.contents.account.entries.values() if one.is_left_out):
             notify(f"shard {shard}: {entry}")
-        return holding.without(text, withheld)
+        return holding.without(text, withheld, copies)
 
     return Source(index, _decoder(cfg, index), read)
+
+
+@lru_cache(maxsize=1)
+def _sieve(shards: str) -> Sieve:
+    """One source may have copies of what another holds out."""
+    return holding.sieve([text for one in load_index(shards).sources for text in held_out(one)])
 
 
 def windows(cfg: Config) -> DocumentWindows:

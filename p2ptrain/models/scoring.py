@@ -148,7 +148,7 @@ def _whole(model: Model, source: Path, reader: Reader) -> Collection:
     reader = replace(
         reader, is_verbatim=True, suffixes=(), has_records=True, splits=False, fine_tunes=bool(model.chat)
     )
-    return collect(source, reader)
+    return collect(source, replace(reader, files="", is_earlier=False))
 
 
 def first_examples(model: Model, source: Path, reader: Reader, count: int) -> list[Example]:

@@ -13,7 +13,18 @@ WIDENED = ("schema", "about", "classes", "columns", "optional", "start")
 """The settings that change when a model gets further classes, categories or columns."""
 
 
-OF_THE_FILES = ("field", "fields", "encoding", "header", "quotes", "sheet", "splits", "subset", "train_on")
+OF_THE_FILES = (
+    "field",
+    "fields",
+    "encoding",
+    "header",
+    "quotes",
+    "sheet",
+    "splits",
+    "subset",
+    "train_on",
+    "files",
+)
 """The settings that say what is read of a text's files."""
 
 READ_LESS = {"train_on": "answers", "splits": True}

@@ -57,7 +57,7 @@ def tokenizer_for(cfg: Config, sample: Corpus, size: str) -> Tokenizer:
 
 def inspect(cfg: Config) -> Settings:
     """Pin the model, or train a tokeniser; either way the tokeniser is the schema."""
-    found: dict[str, Any] = {"batch_size": cfg.batch_size}
+    found: dict[str, Any] = {"batch_size": cfg.batch_size, "reader": cfg.reader_in_force}
     context_max = reader.CONTEXT_MAX
     # A bad file is refused here, before any download.
     if form := survey(cfg).form:

@@ -12,7 +12,8 @@ def older_run(tmp_path, module, source, **settings):
     swarm = tmp_path / "swarm"
     swarm_files.use(swarm / "files")
     folders.set_user_data(str(source))
-    settings = module.task.completed(settings)
+    before = {"reader": settings.get("reader", 1)} if module.task.name == "text" else {}
+    settings = module.task.completed(settings | before)
     for file in (swarm / "files").glob("*splits-*"):
         file.unlink()
     (swarm / "checkpoint").mkdir()

@@ -334,7 +334,7 @@ def read_table(file):
 
 def read_text(file):
     """As `collect` does, but store nothing."""
-    from p2ptrain.data.records import record_files
+    from p2ptrain.data.records import record_files, wrappings
     from p2ptrain.data.records.collection import Reader
     from p2ptrain.data.sources.encoding import open_text
     from p2ptrain.data.sources.packed import with_archives_open
@@ -343,11 +343,11 @@ def read_text(file):
     reader, account = Reader(), ReadingReport()
     with with_archives_open([file]) as files:
         for one in files:
-            if record_files.holds_records(one):
+            if record_files.holds_records(one, head := record_files.head_of(one)):
                 for place, raw, _ in record_files.read(one, reader.format.wanted, reader.dialect, account):
                     reader.stored(reader.record(raw, place, account))
-            elif record_files.holds_articles(one):
-                all(reader.stored(text) for _, text in record_files.articles(one, reader.dialect, account))
+            elif unwrap := wrappings.reader_of(one, head):
+                all(reader.stored(text) for _, text in unwrap(one, "", account))
             else:
                 with open_text(one, "", account) as stream:
                     all(map(reader.stored, iter(partial(stream.read, BLOCK_BYTES), "")))

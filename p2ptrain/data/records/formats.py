@@ -2,7 +2,7 @@
 
 import ast
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import groupby
@@ -92,6 +92,13 @@ class Format:
         if reading.guessed:
             account.note("record", f"the only field, `{clean(reading.guessed)}`, is taken as the text", place)
         return record
+
+    def used(self, names: Collection[str]) -> tuple[str, ...]:
+        """Return those of a file's fields that may decide what its records are; none if it has no usual one."""
+        keys = self.wanted & set(map(_key, names))
+        may_talk = not keys <= set(DOCUMENTS) or self._renamed
+        keys |= {*NAMES, *MEDIA, *VERDICTS, "functions", "chattemplatekwargs"} if keys and may_talk else set()
+        return tuple(one for one in names if _key(one) in keys)
 
     def _talk(self, talk: Talk, place: str, account: ReadingReport) -> Record:
         """It is text, unless `fields` names the assistant. All others are then the user."""

@@ -32,6 +32,9 @@ PARQUET = (".parquet",)
 TAIL_BYTES = 64 * KIB
 """Read beyond a shard to end its last line, or from the end of a Parquet file to find its footer."""
 
+USED_SHARE_MAX = 0.8
+"""If the columns that are read have more of a file's bytes, fetching them apart is not worth the requests."""
+
 
 class HubRecords:
     """The shards of a data set, with `END` after each record. `contents` has the account.
@@ -84,6 +87,24 @@ class HubRecords:
             return file.size_bytes / max(1, int(self._footer(number, file).num_row_groups))
         except (ValueError, OSError) as error:
             raise ManifestError(f"{clean(file.path, 200)} cannot be read: {clean(str(error), 200)}") from None
+
+    def used_columns(self, number: int) -> tuple[tuple[str, ...], float]:
+        """Return the columns of a file that its format reads, and their share of its bytes; or none and 1."""
+        file = self._hub.files[number]
+        if (
+            not file.path.lower().endswith(PARQUET)
+            or not (footer := self._footer(number, file)).num_row_groups
+        ):
+            return (), 1.0
+        from p2ptrain.data.sources.parquet import chunks_of
+
+        group = footer.row_group(0)
+        names = dict.fromkeys(one.path_in_schema.partition(".")[0] for one in chunks_of(group, ()).values())
+        used = self._reader.format.used(names)
+        sizes = [
+            sum(one.total_compressed_size for one in chunks_of(group, some).values()) for some in (used, ())
+        ]
+        return (used, sizes[0] / sizes[1]) if sizes[0] < USED_SHARE_MAX * sizes[1] else ((), 1.0)
 
     def _range(self, number: int, start: int, stop: int) -> bytes:
         return self._read(self._hub.reference_of(HubRange(number, start, stop)))
@@ -143,24 +164,29 @@ class HubRecords:
             raise UnusableFileError("it is not a Parquet file", "")
         if length > len(tail):
             tail = self._range(number, size - length, size - len(tail)) + tail
-        return require("pyarrow.parquet").read_metadata(_Excerpt(size, size - len(tail), tail))
+        return require("pyarrow.parquet").read_metadata(_Excerpt(size, {size - len(tail): tail}))
 
     def _rows(self, number: int, file: HubFile, part: int) -> Iterator[tuple[str, Any]]:
         """Yield the rows of whole row groups, or a share of one group's if there are fewer than shards."""
+        from p2ptrain.data.sources import parquet
+
         footer = self._footer(number, file)
         count = footer.num_row_groups
         shards = file.shards
         first = part * count // shards
         numbers = range(first, min(count, max(first + 1, (part + 1) * count // shards)))
         groups = [footer.row_group(one) for one in numbers]
-        columns = [group.column(at) for group in groups for at in range(group.num_columns)]
-        if not columns or sum(group.total_byte_size for group in groups) > SHARD_BYTES_MAX:
+        columns = [one for group in groups for one in parquet.chunks_of(group, self._hub.columns).values()]
+        if not columns or sum(one.total_uncompressed_size for one in columns) > SHARD_BYTES_MAX:
             raise UnusableFileError("its row groups are empty or too large", "")
-        starts = [
-            min(one.dictionary_page_offset or one.data_page_offset, one.data_page_offset) for one in columns
-        ]
-        stop = max(start + one.total_compressed_size for start, one in zip(starts, columns, strict=True))
-        excerpt = _Excerpt(file.size_bytes, min(starts), self._range(number, min(starts), stop))
+        stretches: dict[int, int] = {}
+        for start, size in sorted((_start_of(one), one.total_compressed_size) for one in columns):
+            last = next(reversed(stretches), start)
+            is_near = not self._hub.columns or start - stretches.get(last, start) < TAIL_BYTES
+            stretches[last if is_near else start] = start + size
+        excerpt = _Excerpt(
+            file.size_bytes, {at: self._range(number, at, stop) for at, stop in stretches.items()}
+        )
         sharing = (
             range(-(-first * shards // count), -(-(first + 1) * shards // count))
             if count < shards
@@ -168,32 +194,37 @@ class HubRecords:
         )
         rows = sum(group.num_rows for group in groups)
         low, high = (rows * at // len(sharing) for at in (sharing.index(part), sharing.index(part) + 1))
-        for batch in _batches(Path(clean(file.path, 200)), excerpt, footer, numbers):
+        for batch in _batches(Path(clean(file.path, 200)), excerpt, footer, numbers, self._hub.columns):
             yield from ((f"a row of row group {first}", row) for row in batch[max(0, low) : high].to_pylist())
             low, high = low - len(batch), high - len(batch)
             if high <= 0:
                 return
 
 
-def _batches(file: Path, excerpt: _Excerpt, footer: Any, groups: range) -> Iterator[Any]:
+def _start_of(chunk: Any) -> int:
+    return int(min(chunk.dictionary_page_offset or chunk.data_page_offset, chunk.data_page_offset))
+
+
+def _batches(
+    file: Path, excerpt: _Excerpt, footer: Any, groups: range, columns: tuple[str, ...]
+) -> Iterator[Any]:
     """The swarm has named the file, so its faults are the manifest's."""
     from p2ptrain.data.sources import parquet
 
     most = limits.UNPACKED_BYTES
     try:
-        with parquet.opened(file, excerpt, footer) as stored:
+        with parquet.opened(file, excerpt, footer, columns) as stored:
             yield from stored.batches(256, most, partial(limits.check_size, file, most=most), groups)
     except ConfigError as error:
         raise ManifestError(clean(error.message, 400)) from None
 
 
 class _Excerpt(io.RawIOBase):
-    """A file of `size` bytes of which only one stretch is known. The rest reads as zeros."""
+    """A file of `size` bytes of which only some stretches are `known`, by their starts. The rest reads as zeros."""
 
-    def __init__(self, size: int, start: int, content: bytes) -> None:
+    def __init__(self, size: int, known: dict[int, bytes]) -> None:
         self._size = size
-        self._start = start
-        self._content = content
+        self._known = known
         self._at = 0
 
     def readable(self) -> bool:
@@ -205,7 +236,10 @@ class _Excerpt(io.RawIOBase):
 
     def read(self, size: int = -1) -> bytes:
         size = max(0, min(self._size - self._at, size if size >= 0 else self._size, SHARD_BYTES_MAX))
-        offset = self._at - self._start
-        self._at = self._at + size
-        known = self._content[max(0, offset) : max(0, offset + size)]
-        return (bytes(min(size, max(0, -offset))) + known).ljust(size, b"\0")
+        content = bytearray(size)
+        for start, known in self._known.items():
+            offset = self._at - start
+            part = memoryview(known)[max(0, offset) : max(0, offset + size)]
+            content[max(0, -offset) : max(0, -offset) + len(part)] = part
+        self._at += size
+        return bytes(content)

@@ -1,22 +1,54 @@
-"""Finds the chats in a messenger's JSON export, and cuts them into stretches that are records.
+"""Finds the chats in a messenger's export, and cuts them into stretches that are records.
 
-A chat is a list of messages whose senders are people, and not roles such as `user`. Nothing else of an export
-is read, so an account's contacts and sessions stay out.
+A chat is a list of messages whose senders are people, and not roles such as `user`, or it is a file of
+records with a sender and a text. Nothing else of an export is read, so contacts and sessions stay out.
 """
 
+import html
+import re
 import unicodedata
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
+from functools import lru_cache
+from itertools import batched, chain, islice
+from statistics import median
 from typing import Any, NamedTuple
 
 from p2ptrain.data.personal.senders import UNKNOWN, People
-from p2ptrain.data.records.formats import MESSAGES_MAX, ROLES, Talk
+from p2ptrain.data.records.formats import ANSWERS, MESSAGES, MESSAGES_MAX, ROLES, Talk
 from p2ptrain.data.records.kinds import Found
 from p2ptrain.data.sources.cells import column_key
 from p2ptrain.data.sources.reading_report import ReadingReport
 
 SENDERS = ("from", "sender_name", "senderName", "sender", "author", "creator")
 TEXTS = ("text", "content", "body", "message")
+
+ROW_SENDERS = (
+    "sendername",
+    "authorname",
+    "fromname",
+    "from",
+    "sender",
+    "author",
+    "username",
+    "speaker",
+    "nickname",
+    "nick",
+    "user",
+    "senderid",
+    "authorid",
+    "userid",
+)
+ROW_TEXTS = (*TEXTS, "contents", "msg", "messagetext", "utterance")
+ROW_TIMES = ("timestampms", "ts", "timestamp", "datetime", "date", "createdat")
+ROW_CHATS = ("conversationid", "dialogueid", "chatid", "channelid", "channel", "chat", "room")
+"""The fields of a record that is a message, by `column_key`. Of each kind, the first that it has is used."""
+
+JUDGED_ROWS, MESSAGE_CHARS, SENDERS_FEW = 1000, 300, 10
+"""Articles and quotations have authors too. Messages are short as a rule, and their senders recur (guess)."""
+
+ROWS_AT_ONCE = 50_000
 
 STRETCH_CHARS = 2000
 """About what a small model sees at once (guess). Whole stretches are held out."""
@@ -28,12 +60,15 @@ TELEGRAM = 777000
 """The account from which Telegram sends login codes."""
 
 
+_key = lru_cache(maxsize=1024)(column_key)
+
+
 class Message(NamedTuple):
     """A picture, a call or a notice has no text. `time` is for exports that begin with the newest."""
 
     sender: str = ""
     text: str = ""
-    time: int = 0
+    time: float = 0
 
 
 class Chat(NamedTuple):
@@ -102,5 +137,70 @@ def stretches(chats: Iterable[Chat], place: str, account: ReadingReport) -> Iter
         for at, message in enumerate(sorted(said, key=lambda one: one.time), 1):
             stretch.append(message[:2])
             if (chars := chars + len(message.text)) >= STRETCH_CHARS or at == len(said):
-                yield f"{place} chat {number} message {first}", Talk(stretch, people), None
+                yield f"{place} chat {number} message {first}".lstrip(), Talk(stretch, people), None
                 stretch, chars, first = [], 0, at + 1
+
+
+def in_rows(records: Iterator[Found], account: ReadingReport) -> Iterator[Found]:
+    """Pass a file's records on, or the stretches of its chats if they are messages."""
+    first, chars = list[Found](), 0
+    for record in islice(records, JUDGED_ROWS):
+        first.append(record)
+        chars += len(_row(record[1])[1].text)
+        if (not chars and len(first) > SENDERS_FEW) or chars > 10 * JUDGED_ROWS * MESSAGE_CHARS:
+            break
+    said = [one for _, raw, _ in first if (one := _row(raw)[1]).text]
+    recur = len({one.sender for one in said}) <= max(SENDERS_FEW, len(said) / 2)
+    if (
+        2 * len(said) < len(first)
+        or not said
+        or not recur
+        or median(len(one.text) for one in said) > MESSAGE_CHARS
+    ):
+        yield from chain(first, records)
+    else:
+        yield from stretches(_chats_of(_row(raw) for _, raw, _ in chain(first, records)), "", account)
+
+
+def _chats_of(rows: Iterator[tuple[str, Message]]) -> Iterator[Chat]:
+    for some in batched(rows, ROWS_AT_ONCE, strict=False):
+        chats: dict[str, list[Message]] = {}
+        for name, message in some:
+            chats.setdefault(name, []).append(message)
+        for messages in chats.values():
+            has_times = all(one.time for one in messages if one.text)
+            yield Chat({}, messages if has_times else [one._replace(time=0) for one in messages])
+
+
+def _row(raw: Any) -> tuple[str, Message]:
+    """Return the chat that a record belongs to, and its message. That has no text if the record is none."""
+    fields = {_key(str(name)[:200]): one for name, one in raw.items()} if isinstance(raw, dict) else {}
+    is_other = any(isinstance(fields.get(one), list) for one in MESSAGES) or fields.keys() & {
+        "title",
+        *ANSWERS,
+    }
+    if is_other or fields.keys().isdisjoint(ROW_SENDERS):
+        return "", Message()
+    sender, text, time, chat = (
+        next((fields[key] for key in keys if fields.get(key) not in (None, "")), "")
+        for keys in (ROW_SENDERS, ROW_TEXTS, ROW_TIMES, ROW_CHATS)
+    )
+    text = str(text) if isinstance(text, int | float) else text
+    if "ts" in fields and isinstance(text, str):  # Slack marks links and mentions, and escapes other brackets
+        profile = fields.get("userprofile")
+        sender = (isinstance(profile, dict) and profile.get("real_name")) or sender
+        text = html.unescape(re.sub(r"<(?:[^<>|]*\|)?([^<>]*)>", r"\1", text))
+        text = "" if str(fields.get("subtype")).startswith("channel_") else text
+    return str(chat), _message({"from": sender, "text": text})._replace(time=_seconds(time))
+
+
+def _seconds(time: Any) -> float:
+    """Return 0 for a date that could be read in several ways."""
+    with suppress(ValueError):
+        return float(str(time)) if str(time).replace(".", "", 1).isdigit() else _iso_seconds(str(time))
+    return 0
+
+
+def _iso_seconds(time: str) -> float:
+    found = datetime.fromisoformat(time)
+    return found.replace(tzinfo=found.tzinfo or UTC).timestamp()

@@ -10,7 +10,6 @@ import shutil
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -28,8 +27,6 @@ from p2ptrain.protocol.errors import reading
 from p2ptrain.protocol.limits import MIB
 
 JSON = (".jsonl", ".ndjson", ".json")
-
-_ARTICLE = '<doc id="'
 
 
 def _read_parquet(
@@ -82,22 +79,22 @@ def read(
     yield from reader(file, wanted, how, account)
 
 
-def holds_records(file: Path) -> bool:
-    """Return whether `read` is for this file, by its name or by its start."""
-    return suffix_of(file) in SUFFIXES or is_parquet(file) or holds_json(file)
+def holds_records(file: Path, head: str) -> bool:
+    """Return whether `read` is for this file, by its name or by its start, as for `data.jsonl.txt`."""
+    is_json = re.match(r'\s*(\[\s*)?\{\s*"[^"\n]+"\s*:', head[:1000])
+    return suffix_of(file) in SUFFIXES or is_parquet(file) or bool(is_json)
 
 
-def holds_json(file: Path) -> bool:
-    """Recognise records in a file such as `data.jsonl.txt`."""
-    return bool(re.match(r'\s*(\[\s*)?\{\s*"[^"\n]+"\s*:', _head(file)))
-
-
-def _head(file: Path) -> str:
-    """`open_text` would unpack the whole file to check its encoding."""
+def head_of(file: Path) -> str:
+    """Return how a text begins; "" for records that are no text. `open_text` would unpack the whole file."""
+    if suffix_of(file) in (".parquet", *WORKBOOKS) or is_parquet(file):
+        return ""
     with reading(file), packed.open_bytes(file) as stream:
         head = stream.read(SAMPLE_BYTES)
+    if head.startswith(b"WARC/"):  # its pages may be anything
+        return head.decode(errors="replace")
     found = unicode_of(file, io.BytesIO(head))
-    return head.decode("utf-8-sig" if found in ("", MIXED) else found, "replace")[:1000]
+    return head.decode("utf-8-sig" if found in ("", MIXED) else found, "replace")
 
 
 def is_parquet(file: Path) -> bool:
@@ -115,28 +112,6 @@ def _on_disk(file: Path) -> Iterator[Path]:
         with (copy := Path(folder, f"unpacked{suffix_of(file)}")).open("wb") as out:
             shutil.copyfileobj(stream, out)
         yield copy
-
-
-def holds_articles(file: Path) -> bool:
-    """Recognise WikiExtractor's own format. Raises ConfigError for the dump that it is made from."""
-    head = _head(file)
-    if head.startswith("<mediawiki "):
-        raise unreadable(file, "it is a wiki's dump, full of markup", "extract its text with WikiExtractor")
-    return head.startswith(_ARTICLE)
-
-
-def articles(file: Path, how: Dialect, account: ReadingReport) -> Iterator[tuple[str, str]]:
-    """Yield the place and the text of what stands between `<doc id="…">` and `</doc>`."""
-    with open_text(file, how.encoding_of(file), account) as stream:
-        lines = iter(partial(stream.readline, limits.RECORD_CHARS_MAX + 1), "")
-        run, first = io.StringIO(), 1
-        for number, line in enumerate(chain(lines, ["</doc>"]), 1):
-            if line.startswith((_ARTICLE, "</doc>")):
-                if text := run.getvalue().strip():
-                    yield f"line {first}", text
-                run, first = io.StringIO(), number + 1
-            else:
-                limits.check_record(file, run.tell() + run.write(line), f"the article in line {first}")
 
 
 def without_padding(value: Any, depth: int = 0) -> Any:

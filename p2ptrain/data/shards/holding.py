@@ -1,11 +1,14 @@
 """Draws validation and test text from shards all over a hub data set, and cuts it out of those shards."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from io import BytesIO
+from itertools import groupby
 
 from p2ptrain.data.records.kinds import END, TYPED
 from p2ptrain.data.shards.text import EXCERPT_BYTES
-from p2ptrain.data.tokens.documents import HELD_SHARE, passages
+from p2ptrain.data.tokens import repeats
+from p2ptrain.data.tokens.drawing import HELD_SHARE, passages
+from p2ptrain.data.tokens.sieve import Sieve
 from p2ptrain.protocol.limits import KIB
 
 PASSAGE_BYTES = 4 * KIB
@@ -23,10 +26,18 @@ def draw(texts: list[bytes], share: float = HELD_SHARE) -> tuple[bytes, ...]:
     return END.join(drawn[::2]) + END, END.join(drawn[1::2]) + END
 
 
-def without(text: bytes, held: Collection[bytes]) -> bytes:
-    """Return a shard without the held-out records and passages. A document ends where one is cut out."""
+def sieve(held: Sequence[bytes]) -> Sieve:
+    """Return what finds copies of the documents in some held-out texts."""
+    text = END.join(one for text in held for one in text.split(END) if not one.startswith(TYPED))
+    return Sieve(text, repeats.in_sample([text], len(text)).phrases)
+
+
+def without(text: bytes, held: Collection[bytes], copies: Sieve) -> bytes:
+    """Return a shard without the held-out records and passages, and without the `copies` of documents."""
     records = (b"".join(END if one in held else one for one in _units(record)) for record in text.split(END))
-    return b"".join(part + END for record in records for part in record.split(END) if part)
+    parts = (part + END for record in records for part in record.split(END) if part)
+    runs = groupby(parts, lambda part: part.startswith(TYPED))
+    return b"".join(b"".join(run) if is_typed else copies.sifted(b"".join(run)) for is_typed, run in runs)
 
 
 def _units(record: bytes) -> Iterator[bytes]:

@@ -16,7 +16,7 @@ from p2ptrain.data.shards.text import END, Survey
 from p2ptrain.data.sources import hub_files, layout
 from p2ptrain.data.sources.reading_report import detail
 from p2ptrain.data.storage import supply
-from p2ptrain.data.storage.hub import read_range
+from p2ptrain.data.storage.hub import read_range, subset_of
 from p2ptrain.data.storage.index import SHARDS_MAX, SOURCES_MAX, Blob, HubFile, HubSet
 from p2ptrain.data.tokens.corpus import Corpus
 from p2ptrain.protocol.errors import ConfigError, ManifestError
@@ -49,7 +49,7 @@ def sample_or_download(address: str, reader: Reader, number: int = 0) -> Survey 
 @lru_cache(maxsize=SOURCES_MAX)
 def _sample_or_download(address: str, reader: Reader, number: int, _store: Path) -> Survey | Path:
     splits = hub_files.data_files(address, layout.TEXT_KINDS, reader.subset)
-    if not reader.subset:
+    if not (reader.subset or subset_of(address)):
         hub_files.check_one_set(address, splits["train"])
     if not reader.splits:
         splits = {"train": [one for some in splits.values() for one in some], "validation": [], "test": []}
@@ -86,7 +86,9 @@ class _Sampler:
         if count < HUB_SHARDS_MIN:
             return None
         detail(f"reading a sample of {hub.repository} from Hugging Face")
-        wanted = min(max(OPENING_MIN, round(OPENING_BYTES * count / stored_bytes)), count - 1)
+        columns, share = self._text_of(hub, self._pinned).used_columns(0)
+        hub = replace(hub, columns=columns)
+        wanted = min(max(OPENING_MIN, round(OPENING_BYTES * count / stored_bytes / share)), count - 1)
         opening = _spread(hub, wanted)
         sampled = self._text_of(hub, self._pinned)
         texts = list(map(sampled.text, opening))
@@ -98,9 +100,11 @@ class _Sampler:
             contents.account.show()
         records = records * text_bytes // sum(map(len, texts))
         own = [self._cut(self._splits[name], {}) for name in ("validation", "test") if self._splits[name]]
+        own = [replace(one, columns=columns) for one in own]
         held = self._draw_from(own) if own else holding.draw(texts)
         drawn = {one for text in held for one in text.split(END)}
-        texts = [holding.without(text, drawn) for text in texts]
+        copies = holding.sieve(held)
+        texts = [holding.without(text, drawn, copies) for text in texts]
         withheld = tuple(shard for shard, text in zip(opening, texts, strict=True) if not text)
         opening = tuple(one for one in opening if one not in withheld)
         hub = replace(hub, withheld=withheld, opening=opening, pinned=self._pinned)

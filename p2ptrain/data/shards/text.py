@@ -15,6 +15,7 @@ from p2ptrain.data.storage.index import EXAMPLES_MAX, Blob, HubSet, ShardIndex
 from p2ptrain.data.tokens import corpus as corpora
 from p2ptrain.data.tokens.corpus import BLOCK_BYTES_MIN, Corpus
 from p2ptrain.data.tokens.encoder import TextEncoder
+from p2ptrain.data.tokens.sieve import Sieve
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import MIB
 
@@ -96,7 +97,7 @@ class Survey:
     """What a founder learns about a text before choosing a model.
 
     sample: all the text, or some shards of a hub data set.
-    text_bytes: the size of all the text; an estimate for a hub data set.
+    text_bytes: the size of all the text, without its repeats; an estimate for a hub data set.
     hub: the data set, if members read it from the hub.
     held_out: the validation and test text of data that is shared.
     form, records: see `Contents.form`, and about how many records have that form.
@@ -145,7 +146,9 @@ def hub_index(survey: Survey, examples: float, validation: Blob, test: Blob) -> 
     return ShardIndex(validation, test, hub=replace(survey.hub, files=tuple(counted)), mix=mix)
 
 
-def build_index(survey: Survey, windows: DocumentWindows, held_examples: tuple[int, int]) -> ShardIndex:
+def build_index(
+    survey: Survey, windows: DocumentWindows, held_examples: tuple[int, int], sieve: Sieve | None = None
+) -> ShardIndex:
     """Store the shards that members will fetch. `held_examples` limits the validation and test examples."""
     example_bytes = windows.bytes_per_example(survey.sample)
 
@@ -165,7 +168,8 @@ def build_index(survey: Survey, windows: DocumentWindows, held_examples: tuple[i
         count = shard_count(corpus.size)
         shards = list[Blob]()
         for shard in range(count):
-            shards.append(pack(blocks.join(blocks.dealt(shard, count, run_bytes))))
+            text = blocks.join(blocks.dealt(shard, count, run_bytes))
+            shards.append(pack(sieve.sifted(text) or END if sieve else text))
             if corpus.size > 50 * MIB:
                 progress.at(corpus.size * len(shards) // count)
     return ShardIndex(validation, test, tuple(shards))

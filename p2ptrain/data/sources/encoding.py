@@ -40,7 +40,9 @@ SAMPLE_BYTES = 64 * KIB
 WORDS_MAX = 20_000
 HINT = "save it as UTF-8, or name its encoding as in `--set encoding=cp1251`"
 
-_SAVE = "save it as plain text or CSV, in UTF-8; if it is an archive, unpack it first"
+_SAVE = (
+    "save it as plain text or CSV in UTF-8, as with pandoc or pdftotext; if it is an archive, unpack it first"
+)
 _BINARY = "it is not plain text"
 _ONLY_LOOKS_LIKE_TEXT = {
     b"version https://git-lfs": ("it is only a pointer of Git LFS", "run `git lfs pull`"),

@@ -22,6 +22,7 @@ from p2ptrain.display.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.types import clean
 from p2ptrain.system import durable, full_disk
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
@@ -34,6 +35,9 @@ SPLITS = {"train": "train|training", "validation": "validation|valid|val|dev", "
 """The words by which the hub recognises splits in the names of files and folders."""
 
 NOT_DATA = layout.NOT_DATA
+
+_COPIED = re.compile(r"(?P<subset>[^/]+)/(?:partial-)?(?P<split>[^/]+?)(?:-part\d+)?/\d{4}\.parquet")
+_PARTIAL = re.compile(r"/partial-[^/]+/\d{4}\.parquet$")
 
 
 def patiently[T](request: Callable[[], T]) -> T:
@@ -87,13 +91,30 @@ def data_files(address: str, kinds: Sequence[Collection[str]], subset: str = "")
     is_one_file = [one.path for one in listed_files] == [inner]
     present = {one.path.removeprefix(f"{inner}/"): one for one in listed_files}
     sizes = {path: one.size_bytes for path, one in present.items()}
+    subset = _with_address(subset, address)
     choice = layout.choose(sizes, _card(address), kinds, ":all" if is_one_file else subset)
     choice.check(address, present, kinds)
     detail(str(choice))
+    if any(map(_PARTIAL.search, (present[one].path for one in choice.splits["train"]))):
+        notify("this is a partial copy: the hub converts only the first 5 GB of a split")
     unused = set(present).difference(*choice.splits.values())
     if others := sorted(one for one in unused if not NOT_DATA.fullmatch(one)):
         notify(f"left out other files: {listed(others)}")
     return {split: [present[one] for one in paths] for split, paths in choice.splits.items()}
+
+
+def _with_address(subset: str, address: str) -> str:
+    """Join the setting `subset` with what the address says. Raises ConfigError if they differ."""
+    parts = zip(subset.partition(":")[::2], hub.subset_of(address).partition(":")[::2], strict=True)
+    joined = []
+    for typed, pasted in parts:
+        if typed and pasted and typed.lower() != pasted.lower():
+            raise ConfigError(
+                f"the address says `{clean(pasted)}`, but `--set subset` says `{clean(typed)}`",
+                "leave out one",
+            )
+        joined.append(typed or pasted)
+    return ":".join(joined).rstrip(":")
 
 
 def _card(address: str) -> dict[str, Any]:
@@ -102,7 +123,18 @@ def _card(address: str) -> dict[str, Any]:
     for file in source.files:
         if file.path == layout.CARD and file.size_bytes:
             return _read_card(source.repository, source.revision, file)
-    return {}
+    return {} if hub.path_of(address) else _card_of_copy(source)
+
+
+def _card_of_copy(source: HubSet) -> dict[str, Any]:
+    """The hub's Parquet copy of a data set has no card, but a folder for each subset and split."""
+    found = [_COPIED.fullmatch(one.path) for one in source.files if not NOT_DATA.fullmatch(one.path)]
+    subsets: dict[str, list[dict[str, str]]] = {}
+    for one in filter(None, found):
+        subsets.setdefault(one["subset"], []).append({"split": one["split"], "path": one[0]})
+    is_copy = source.branch == hub.PARQUET_REVISION or any(one and one["split"] == "train" for one in found)
+    configs = [{"config_name": name, "data_files": some} for name, some in subsets.items()]
+    return {"configs": configs} if is_copy and all(found) else {}
 
 
 @lru_cache(maxsize=1)
@@ -148,7 +180,7 @@ def download(address: str, wanted: list[HubFile]) -> Path:
     if total > DOWNLOAD_BYTES_MAX:
         raise ConfigError(
             f"{address} cannot be read in parts, and its {human_bytes(total)} are too much to download",
-            f"name one file, or the hub's Parquet copy: {HUB_PREFIX}{source.repository}@{hub.PARQUET_BRANCH}",
+            f"name one file, or the hub's Parquet copy of its first 5 GB: {HUB_PREFIX}{source.repository}@{hub.PARQUET_BRANCH}",
         )
     key = hashlib.sha256(repr(wanted).encode()).hexdigest()[:16]
     folder = files.cache() / "hub" / key

@@ -21,7 +21,7 @@ from zipfile import BadZipFile, ZipFile, ZipInfo
 
 from p2ptrain.data.sources import limits
 from p2ptrain.data.sources.limits import unreadable
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, reading
 from p2ptrain.protocol.limits import KIB, MIB
 
 ZSTD_WINDOW_LOG = 31
@@ -138,10 +138,21 @@ def stored_bytes(file: Path) -> int:
 
 
 @contextmanager
-def with_archives_open(files: Iterable[Path]) -> Iterator[list[Path]]:
-    """Replace each zip archive by its visible files. Raises ConfigError."""
+def with_archives_open(
+    files: Iterable[Path], skip: Callable[[Path, ConfigError], None] | None = None
+) -> Iterator[list[Path]]:
+    """Replace each zip archive by its visible files. Raises ConfigError, unless `skip` takes the archive."""
     try:
-        yield [member for file in files for member in _members(file)]
+        members = []
+        for file in files:
+            try:
+                with reading(file):
+                    members += _members(file)
+            except ConfigError as error:
+                if skip is None:
+                    raise
+                skip(file, error)
+        yield members
     finally:
         _listing.cache_clear()
 

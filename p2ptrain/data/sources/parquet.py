@@ -5,7 +5,7 @@ whose upper bound is past the limit is measured before anything of it is kept.
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -32,12 +32,12 @@ ROW_SLACK = 16
 
 
 @contextmanager
-def opened(file: Path, source: Any, footer: Any = None) -> Iterator[Parquet]:
-    """`source` is a path or a stream, and `file` its name. Raises ConfigError."""
+def opened(file: Path, source: Any, footer: Any = None, columns: Collection[str] = ()) -> Iterator[Parquet]:
+    """`source` is a path or a stream, and `file` its name. For `columns`, see `chunks_of`. Raises ConfigError."""
     open_file = partial(ParquetFile, source, buffer_size=MIB, pre_buffer=False)
     try:
         with open_file(metadata=footer) as stored:
-            yield Parquet(file, stored, partial(open_file, metadata=stored.metadata))
+            yield Parquet(file, stored, partial(open_file, metadata=stored.metadata), columns)
     except MemoryError:
         raise limits.unreadable(file, "a part is too large for the free memory", limits.SUBSET_HINT) from None
     except (pa.ArrowException, OSError, UnicodeError) as error:
@@ -46,18 +46,24 @@ def opened(file: Path, source: Any, footer: Any = None) -> Iterator[Parquet]:
         raise limits.unreadable(file, error, "download or copy the file again") from None
 
 
+def chunks_of(group: Any, columns: Collection[str]) -> dict[int, Any]:
+    """Return the stored parts of a row group by their numbers: those of some `columns`, or else all."""
+    chunks = enumerate(map(group.column, range(group.num_columns)))
+    return {at: one for at, one in chunks if not columns or one.path_in_schema.partition(".")[0] in columns}
+
+
 class Parquet:
     """`cells` counts each item of a list too."""
 
-    def __init__(self, file: Path, stored: Any, reopen: Callable[..., Any]) -> None:
+    def __init__(self, file: Path, stored: Any, reopen: Callable[..., Any], columns: Collection[str]) -> None:
         self._file, self._stored, self._reopen = file, stored, reopen
         footer = stored.metadata
         limits.check_count(file, footer.num_columns, limits.COLUMNS_MAX, "columns")
         self.names: list[str] = stored.schema_arrow.names
         self.rows: int = footer.num_rows
         groups = map(footer.row_group, range(footer.num_row_groups))
-        self._groups = [(one.num_rows, list(map(one.column, range(one.num_columns)))) for one in groups]
-        self.cells: int = sum(one.num_values for _, chunks in self._groups for one in chunks)
+        self._groups = [(one.num_rows, chunks_of(one, columns)) for one in groups]
+        self.cells: int = sum(one.num_values for _, chunks in self._groups for one in chunks.values())
 
     def batches(
         self, rows_max: int, bytes_max: int, check: Callable[[int], None], groups: Sequence[int] = ()
@@ -83,7 +89,7 @@ class Parquet:
     def _least(self, group: int) -> int:
         rows, chunks = self._groups[group]
         size = 0
-        for at, one in enumerate(chunks):
+        for at, one in chunks.items():
             if one.physical_type == "BYTE_ARRAY":  # each value is stored with four bytes for its length
                 size += max(one.num_values, one.total_uncompressed_size - 4 * one.num_values)
             else:
@@ -95,7 +101,7 @@ class Parquet:
         """Return how many bytes of text a row group can have beyond those that it stores."""
         rows, chunks = self._groups[group]
         size = 0
-        for at, one in enumerate(chunks):
+        for at, one in chunks.items():
             longest = one.total_uncompressed_size if one.physical_type == "BYTE_ARRAY" else 0
             if "DELTA_BYTE_ARRAY" in one.encodings:
                 longest = min(longest, PREFIX_BYTES)
@@ -121,7 +127,7 @@ class Parquet:
         """Yield batches with their sizes. `most` has the upper bound of each row group's."""
         for group, bound in most.items():
             rows = min(rows_max, 1 + BATCH_BYTES * self._groups[group][0] // max(1, bound))
-            for batch in self._stored.iter_batches(rows, [group], use_threads=False):
+            for batch in self._stored.reader.iter_batches(rows, [group], list(self._groups[group][1]), False):
                 size = 0
                 for lengths in (_lengths(leaf) for cells in batch.columns for leaf in _leaves(cells)):
                     size += len(lengths) + (total := pc.sum(lengths).as_py() or 0)

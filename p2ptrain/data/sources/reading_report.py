@@ -9,7 +9,9 @@ from p2ptrain.display import brevity
 from p2ptrain.protocol.types import clean
 
 LISTED = 8
-PLACES = 3
+PLACES, FILES_NAMED = 3, 20
+"""So many places of an entry are shown. The user must see which whole files are left out."""
+
 ENTRIES_MAX = 60
 """A reason may quote the file, so there could be any number of them."""
 
@@ -76,7 +78,8 @@ class ReadingReport(Struct):
             reason = "for other reasons"
         entry = self.entries.setdefault(kind + reason, Entry(new.is_left_out, new.noun, reason))
         entry.count += new.count
-        entry.places += [clean(one, 120) for one in new.places[: PLACES - len(entry.places)] if one]
+        room = (FILES_NAMED if new.is_left_out and new.noun == "file" else PLACES) - len(entry.places)
+        entry.places += [clean(one, 120) for one in new.places[:room] if one]
 
 
 def listed(names: Iterable[str], limit: int = LISTED) -> str:

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any, NamedTuple
-from urllib.parse import unquote
+from urllib.parse import parse_qs, quote, unquote
 
 import msgspec
 
-from p2ptrain.data.storage.index import REPOSITORY, HubFile, HubRange, HubSet
+from p2ptrain.data.storage.index import BRANCH, REPOSITORY, HubFile, HubRange, HubSet
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.system import hub_client, proxies
@@ -27,7 +27,7 @@ SHORT_NAMES = {
     "smoltalk": f"{HUB_PREFIX}HuggingFaceTB/smol-smoltalk/data",  # Apache-2.0
 }
 
-PARQUET_BRANCH = "~parquet"
+PARQUET_BRANCH, PARQUET_REVISION = "~parquet", "refs/convert/parquet"
 """Stands for the branch on which the hub keeps a Parquet copy of most data sets."""
 
 TIMEOUT_S: Seconds = 10.0
@@ -37,12 +37,22 @@ RATE_LIMIT_S: Seconds = 300.0
 FILES_MAX = 100_000
 """The most that the hub recommends for one repository."""
 
-_ADDRESS = re.compile(rf"{HUB_PREFIX}({REPOSITORY})(?:@(refs/\w+/\w+|[^/@]+))?(?:/(.*))?", re.I)
+_ADDRESS = re.compile(
+    rf"{HUB_PREFIX}({REPOSITORY})(?:@(refs/\w+/\w+|[^/@#]+))?(?:/(.*)|#([^/]+(?:/[^/]+)?))?", re.I
+)
+"""The groups are the repository, the revision, and a path or else `SUBSET/SPLIT`."""
+
 _WEB_PAGE = re.compile(
     rf"(?:https?://)?(?:huggingface\.co|hf\.co)/datasets/({REPOSITORY})"
-    r"(?:/(?:tree|blob|resolve)/([^/]+)(/[^?#]*)?|/viewer.*|/)?(?:[?#].*)?",
+    r"(?:/(?:tree|blob|resolve)/(refs/\w+/\w+|[^/?#]+)(/[^?#]*)?|/viewer(?:/([^/?#]+(?:/[^/?#]+)?))?/?|/)?"
+    r"(?:\?([^#]*))?(?:#.*)?",
     re.I,
 )
+_FILTER = re.compile(r"q|f\[.*|sql")
+"""The parameters by which a page shows only some rows."""
+
+_gone: dict[tuple[str, str], str] = {}
+"""The branch that has stood in for a repository's commit."""
 
 
 class HubError(ConfigError):
@@ -53,6 +63,14 @@ class HubError(ConfigError):
 
 class PassingError(HubError):
     """The hub or the connection has a fault, so the same request may work later."""
+
+
+class MissingError(HubError):
+    """A revision is gone, or lacks the file."""
+
+
+class ChangedError(MissingError):
+    """It has another file of that name."""
 
 
 class Listing(NamedTuple):
@@ -66,14 +84,20 @@ def address_of(text: str) -> str:
     """Return the `hf://` address that a user means, or "" if the text is a path.
 
     Raises:
-        ConfigError: the text is an address, but not of a data set on the hub.
+        ConfigError: the text is an address, but not of a data set on the hub, or a part cannot be obeyed.
     """
     if os.path.exists(text):
         return ""
     text = text.strip().strip("\"'“”")
     if page := _WEB_PAGE.fullmatch(text):
         revision = "" if page[2] in (None, "main") else f"@{page[2]}"
-        text = f"{HUB_PREFIX}{page[1]}{revision}{unquote(page[3] or '')}"
+        if any(map(_FILTER.fullmatch, parse_qs(page[5] or ""))):
+            raise ConfigError(
+                f"{clean(text, 200)} searches or filters the data set, which p2ptrain cannot do",
+                "leave out the part from `?` on to train on all rows, or download those that you want",
+            )
+        inner = f"#{quote(unquote(page[4]))}" if page[4] else unquote(page[3] or "")
+        text = f"{HUB_PREFIX}{page[1]}{revision}{inner}"
     text = SHORT_NAMES.get(text.lower(), text).rstrip("/")
     if _ADDRESS.fullmatch(text):
         return HUB_PREFIX + text[len(HUB_PREFIX) :]
@@ -87,7 +111,14 @@ def address_of(text: str) -> str:
 
 def at_revision(address: str, pinned: HubSet) -> str:
     """Return an address with the commit to which it was pinned."""
-    return f"{HUB_PREFIX}{pinned.repository}@{pinned.revision}/{path_of(address)}".rstrip("/")
+    inner = f"#{address.partition('#')[2]}" if subset_of(address) else f"/{path_of(address)}"
+    return f"{HUB_PREFIX}{pinned.repository}@{pinned.revision}{inner}".rstrip("/")
+
+
+def subset_of(address: str) -> str:
+    """Return the setting `subset` that an address stands for, if it is that of a subset's page."""
+    found = _ADDRESS.fullmatch(address)
+    return unquote(found[4] or "").replace("/", ":") if found else ""
 
 
 def path_of(address: str) -> str:
@@ -103,7 +134,7 @@ def list_files(address: str) -> Listing:
     repository = found[1]
     revision = unquote(found[2] or "main")
     path = found[3] or ""
-    revision = "refs/convert/parquet" if revision == PARQUET_BRANCH else revision
+    revision = PARQUET_REVISION if revision == PARQUET_BRANCH else revision
     files = list[HubFile]()
     with _explained(repository):
         api = hub_client.api(is_typed=False)
@@ -122,7 +153,10 @@ def list_files(address: str) -> Listing:
                 )
             if len(files) > FILES_MAX:
                 raise HubError(f"{repository} has over {FILES_MAX:,} files", "add a folder to its address")
-        pinned = HubSet(info.id, info.sha or "", tuple(sorted(files, key=lambda one: one.path)))
+        branch = revision if re.fullmatch(BRANCH, revision) else "main"
+        pinned = HubSet(
+            info.id, info.sha or "", tuple(sorted(files, key=lambda one: one.path)), branch=branch
+        )
         licences = [tag.removeprefix("license:") for tag in info.tags or () if tag.startswith("license:")]
         return Listing(
             msgspec.convert(msgspec.to_builtins(pinned), HubSet),
@@ -131,12 +165,36 @@ def list_files(address: str) -> Listing:
 
 
 def read_range(hub: HubSet, part: HubRange) -> bytes:
-    """Download a range, if the hub still has the file with the pinned hash. Raises HubError."""
+    """Download a range, if the hub still has the file with the pinned hash. Raises HubError.
+
+    A commit goes when its history is squashed. An address with a commit does not tell its branch.
+    """
+    commit = hub.repository, hub.revision
+    errors = []
+    for revision in dict.fromkeys((_gone.get(commit, hub.revision), hub.branch, "main", PARQUET_REVISION)):
+        try:
+            content = _read_range(hub, revision, part)
+        except MissingError as error:
+            if isinstance(error, ChangedError) and revision == hub.revision:
+                raise
+            errors.append(error)
+        else:
+            if revision != hub.revision:
+                _gone[commit] = revision
+            return content
+    path = clean(hub.files[part.file].path, 200)
+    raise next(
+        (one for one in errors if isinstance(one, ChangedError)),
+        HubError(f"{hub.repository} no longer has {path}"),
+    )
+
+
+def _read_range(hub: HubSet, revision: str, part: HubRange) -> bytes:
     file = hub.files[part.file]
     content = bytearray()
     wanted = part.stop - part.start
     asked = {"Range": f"bytes={part.start}-{part.stop - 1}", "Accept-Encoding": "identity"}
-    place = hub.repository, hub.revision, file.path
+    place = hub.repository, revision, file.path
     with (
         _explained(hub.repository),
         hub_client.data_response(*place, headers=asked, timeout=TIMEOUT_S) as response,
@@ -170,7 +228,9 @@ def _stated_hash(response: Any) -> str:
 
 def changed(hub: HubSet, file: HubFile) -> HubError:
     """Return the error for a file that differs from the pinned one."""
-    return HubError(f"{clean(file.path, 200)} in {hub.repository} has changed on the hub, so it is not used")
+    return ChangedError(
+        f"{clean(file.path, 200)} in {hub.repository} has changed on the hub, so it is not used"
+    )
 
 
 def _gated(repository: str) -> HubError:
@@ -195,9 +255,11 @@ def _explained(repository: str) -> Iterator[None]:
     except errors.RepositoryNotFoundError:
         raise HubError(f"the hub has no public data set {repository}", "check its name") from None
     except errors.RevisionNotFoundError:
-        raise HubError(f"{repository} does not have this revision", "check the part after `@`") from None
+        raise MissingError(f"{repository} does not have this revision", "check the part after `@`") from None
     except errors.EntryNotFoundError:
-        raise HubError(f"{repository} has no such file or folder", "check the path after its name") from None
+        raise MissingError(
+            f"{repository} has no such file or folder", "check the path after its name"
+        ) from None
     except errors.HfHubHTTPError as error:
         raise _refusal(error.response.status_code, error.response.headers.get("RateLimit", "")) from None
     except Exception as error:  # the HTTP client differs between versions, and so do its errors
@@ -209,7 +271,7 @@ def _explained(repository: str) -> Iterator[None]:
 
 def _refusal(status: int, rate_limit: str) -> HubError:
     if status != 429:
-        kind = PassingError if status >= 500 or status == 408 else HubError
+        kind = PassingError if status >= 500 or status == 408 else MissingError if status == 404 else HubError
         return kind(f"the Hugging Face hub replied with HTTP {status}", "try again later")
     error = HubError("the Hugging Face hub limits requests from this address", "try again in five minutes")
     reset = re.search(r"\bt=([0-9]{1,6})", rate_limit)

@@ -37,6 +37,8 @@ SET_FILES = 10**7
 
 REPOSITORY = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,95}/[A-Za-z0-9][A-Za-z0-9_.-]{0,95}"
 
+BRANCH = r"\w[\w.+-]{0,99}(?:/\w[\w.+-]{0,99}){0,5}"
+
 Examples = Annotated[int, Meta(ge=0, le=EXAMPLES_MAX)]
 
 
@@ -94,6 +96,8 @@ class HubSet(Struct, frozen=True):
     opening: shards that the founder read.
     pinned: the hashes of their ranges, with which anyone can check what another member sends.
     number: its place among the swarm's sources.
+    branch: where the files are looked for if the commit is gone. Their hashes are what pins them.
+    columns: the only ones of its Parquet files that are fetched; empty for all.
     """
 
     repository: Annotated[str, Meta(pattern=rf"^{REPOSITORY}\Z")]
@@ -103,6 +107,8 @@ class HubSet(Struct, frozen=True):
     opening: tuple[int, ...] = ()
     pinned: dict[str, Blob] = {}
     number: Annotated[int, Meta(ge=0, lt=SOURCES_MAX)] = 0
+    branch: Annotated[str, Meta(pattern=rf"^{BRANCH}\Z")] = "main"
+    columns: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         shards = sum(one.shards for one in self.files)

@@ -1,8 +1,10 @@
-"""Divides documents into training, validation and test text, and serves each as windows of tokens."""
+"""Writes the training, validation and test text, and serves each as windows of tokens.
+
+`drawing.py` chooses the held-out text, `remembering.py` keeps it, and `sieve.py` takes its copies out.
+"""
 
 import shutil
-from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -17,21 +19,27 @@ from p2ptrain.data.records.collection import DIVIDED, Collection
 from p2ptrain.data.records.kinds import END
 from p2ptrain.data.sources import splits
 from p2ptrain.data.sources.dividing import drawn_splits, settled, tell_of_stand_ins
+from p2ptrain.data.sources.ledger import CHANGED
 from p2ptrain.data.sources.reading_report import ReadingReport
-from p2ptrain.data.tokens import remembering
+from p2ptrain.data.tokens import drawing, remembering, repeats
 from p2ptrain.data.tokens.corpus import BLOCK_BYTES_MAX, BYTES_PER_TOKEN, BlockWindows, Corpus, TokenCache
 from p2ptrain.data.tokens.encoder import TextEncoder
+from p2ptrain.data.tokens.sieve import Sieve
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.system import caches, full_disk, portable
 from p2ptrain.trainer.activity import doing
 
-HELD_SHARE = 0.05
-HELD_BYTES_MAX = 2 * MIB
-"""For validation, and again for testing."""
+HELD_IN_ALL_MAX = 2 * drawing.HELD_BYTES_MAX
+"""So much of a held-out split is looked for in the training text. Only a stored swarm's can be longer."""
 
-WHOLE_BYTES_MAX = 256 * KIB
-"""A document is held out in passages if it is longer than this, or than all the validation text."""
+LEFT_MIN = 0.25
+"""If under this share of the distinct training text differs from the held-out text, all of it stays."""
+
+TRAINED_MAX = 0.1
+"""A swarm that has trained on copies of so much of its held-out text gets a caveat."""
+
+COPIED = "the training text has had copies of the held-out text"
 
 MARGIN_BYTES = 256
 SEARCH_BYTES = 2 * KIB
@@ -94,105 +102,79 @@ def divide(collection: Collection) -> Documents:
 def _write_and_seal(collection: Collection) -> bytes:
     """Write the splits, and return their encoded account."""
     folder = collection.folder
-    for earlier in [*folder.glob("*.ends"), *folder.glob("*.tokens"), folder / remembering.STAND_INS]:
+    for earlier in [*folder.glob("*.ends"), *folder.glob("*.tokens"), folder / remembering.DOUBT]:
         portable.discard(earlier)  # they are of a division that was damaged
     account = msgspec.json.encode(_write_splits(collection))
-    written = (folder / name for name in (*splits.SPLITS, "reading", remembering.STAND_INS))
+    written = (folder / name for name in (*splits.SPLITS, "reading", remembering.DOUBT))
     caches.seal(folder / DIVIDED, filter(Path.exists, written), account)
     return account
 
 
 def _write_splits(collection: Collection) -> ReadingReport:
     account = ReadingReport()
-    size = collection.file.stat().st_size
+    folder, size = collection.folder, collection.file.stat().st_size
+    repeated = repeats.in_corpus(Corpus(collection.file, size, collection.contents.digest))
     with collection.file.open("rb") as stream, doing("holding out text", size) as activity:
-        units = _units(stream, collection.index(), size)
+        units = drawing.units(collection, stream, repeated.distinct_bytes)
         if earlier := remembering.as_before(collection, units):
             units = earlier.units
-        ends, keys, given, records = units.T
-        noun = "passage" if len(records) > records[-1] + 1 else "record"
-        is_kept = _without_duplicates(collection, records, account)
-        kept_bytes = np.diff(ends, prepend=0).sum(where=is_kept)
-        found: Any = np.full(len(keys), splits.LEFT_OUT, np.int8)
-        share = min(HELD_SHARE, HELD_BYTES_MAX / kept_bytes)
-        found[is_kept], repeated = splits.assign(keys[is_kept], given[is_kept], share)
-        repeated = records[is_kept][repeated]
-        is_leaked = is_kept & (found == splits.LEFT_OUT)
-        true = found
+        ends, keys, given, _ = units.T
+        found = true = drawing.draw(collection, units, repeated.distinct_bytes, account)
         if earlier:
+            is_drawn = found != splits.LEFT_OUT
             found, true = settled(found.astype(np.int64), earlier.fixed, drawn_splits(given), keys)
+            doubtful = units[is_drawn & (found == splits.LEFT_OUT), 3]
+            account.leave_out("passage", splits.DOUBTFUL, *collection.places(doubtful), count=len(doubtful))
         if (found != true).any():
             tell_of_stand_ins(found, true)
-            (collection.folder / remembering.STAND_INS).touch()
+            remembering.doubt(collection, CHANGED)
         if len(set(np.unique(found)) - {splits.LEFT_OUT}) < len(splits.SPLITS):
-            raise ConfigError(
-                "too little of the text differs from the held-out files", "use `--set splits=false`"
-            )
-        doubtful = records[(found == splits.LEFT_OUT) & is_kept & ~is_leaked]
-        account.leave_out(noun, splits.DOUBTFUL, *collection.places(doubtful), count=len(doubtful))
-        leaked = records[is_leaked]
-        account.leave_out(noun, splits.LEAKED, *collection.places(leaked), count=len(leaked))
-        account.note(noun, splits.REPEATED, *collection.places(repeated), count=len(repeated))
+            raise _too_alike()
         remembering.write_reading(collection, stream, units, true)
-        lasts = np.flatnonzero(np.diff(found, append=-1))  # of each run in one split
-        runs = np.stack([np.append(0, ends[lasts[:-1]]), ends[lasts]], 1)
-        for number, name in enumerate(splits.SPLITS):
-            with (collection.folder / name).open("wb") as out:
-                for start, stop in map(np.ndarray.tolist, runs[found[lasts] == number]):
-                    stream.seek(start)
-                    for at in range(start, stop, MIB):
-                        activity.done += out.write(piece := stream.read(min(MIB, stop - at)))
-                    if not piece.endswith(END):
-                        out.write(END)  # what follows does not belong to it
+
+        def write(split: int, change: Callable[[bytes], bytes] = bytes) -> int:
+            with (folder / splits.SPLITS[split]).open("wb") as out:
+                for chunk in _chunks(stream, ends, found == split):
+                    out.write(change(chunk))
+                    activity.done += len(chunk)
+                return out.tell()
+
+        held = [Text(folder / splits.SPLITS[one], write(one), "") for one in (splits.VALIDATION, splits.TEST)]
+        sample = "".join(block for one in held for block in one.spread(HELD_IN_ALL_MAX)).encode()
+        before = int(np.diff(ends, prepend=0).sum(where=found == splits.TRAIN))
+        sieve = Sieve(sample, repeated.phrases, size)
+        if write(splits.TRAIN, sieve.sifted) < LEFT_MIN * min(before, repeated.distinct_bytes):
+            if given.any() and not collection.reader.is_earlier:
+                raise _too_alike()
+            write(splits.TRAIN)
+            remembering.doubt(collection, COPIED)
+        else:
+            account.leave_out("byte", "the held-out text has the same", count=sieve.cut_bytes)
+            if collection.reader.is_earlier and sieve.cut_bytes > TRAINED_MAX * len(sample):
+                remembering.doubt(collection, COPIED)
     return account
 
 
-def _without_duplicates(collection: Collection, records: Any, account: ReadingReport) -> Any:
-    """Return which units stay, given the record of each. Raises ConfigError if none does."""
-    everything = np.ones(len(records), np.bool_)
-    if not collection.reader.drops_duplicates:
-        return everything
-    _, keys, given = collection.index().T
-    is_copy = splits.duplicates(keys, given, collection.earlier_keys())
-    if is_copy.all():
-        raise ConfigError("an earlier --data has all the documents of a later one", "name each text once")
-    is_kept = ~is_copy[records]
-    if is_kept.sum() < len(splits.SPLITS):  # too few to divide without their copies
-        return everything
-    copies = np.flatnonzero(is_copy)
-    account.leave_out("document", splits.DUPLICATE, *collection.places(copies), count=len(copies))
-    return is_kept
+def _too_alike() -> ConfigError:
+    return ConfigError("too little of the text differs from the held-out files", "use `--set splits=false`")
 
 
-def _units(stream: IO[bytes], index: Any, size: int) -> Any:
-    """Return the index with each record's number, and with passages in place of long documents."""
-    step = min(max(size // 500, min(size // 20, 2000)), BLOCK_BYTES_MAX)
-    lengths = np.diff(index[:, 0], prepend=0)
-    units = array("q")
-    is_long = lengths > max(2 * step, min(HELD_SHARE * size, WHOLE_BYTES_MAX))
-    for record in np.flatnonzero(is_long).tolist():
-        stream.seek(end := index[record, 0] - lengths[record])
-        for passage in passages(stream, lengths[record], step):
-            units.extend((end := end + len(passage), splits.key_of(passage), index[record, 2], record))
-    numbered = np.column_stack([index, np.arange(len(index))])
-    if not units:
-        return numbered
-    both = np.concatenate([numbered[~is_long], np.array(units, np.int64).reshape(-1, 4)])
-    return both[both[:, 0].argsort()]
-
-
-def passages(stream: IO[bytes], size: int, step: int) -> Iterator[bytes]:
-    """Read `size` bytes in pieces of about `step`, which end with a paragraph if they can."""
-    ahead = b""
-    while size > 2 * step:
-        ahead += stream.read(3 * step // 2 - len(ahead))
-        low = 3 * step // 4
-        ends = (ahead.find(mark, low) + len(mark) for mark in (b"\n\n", b"\n") if mark in ahead[low:])
-        cut = next(ends, 0) or low + TextEncoder.safe_cut(ahead[low:])
-        yield ahead[:cut]
-        ahead = ahead[cut:]
-        size = size - cut
-    yield ahead + stream.read(size - len(ahead))
+def _chunks(stream: IO[bytes], ends: Any, is_chosen: Any) -> Iterator[bytes]:
+    """Yield the text of the chosen units, in chunks that end with a line if they can."""
+    edges = np.append(0, ends)[np.flatnonzero(np.diff(is_chosen, prepend=False, append=False))]
+    pieces, size = list[bytes](), 0
+    for start, stop in map(np.ndarray.tolist, edges.reshape(-1, 2)):
+        at = stream.seek(start)
+        while at < stop:
+            if size >= MIB:
+                yield b"".join(pieces)
+                pieces, size = [], 0
+            pieces.append(stream.read(min(MIB - size, stop - at)))
+            pieces.append(stream.readline(min(BLOCK_BYTES_MAX, stop - stream.tell())))
+            size, at = size + stream.tell() - at, stream.tell()
+        if not (pieces[-1] or pieces[-2]).endswith(END):
+            pieces.append(END)  # what follows does not belong to it
+    yield b"".join(pieces)
 
 
 class TextTokens(TokenCache):

@@ -26,7 +26,7 @@ from p2ptrain.data.sources.ledger import NEW, Ledger
 from p2ptrain.data.sources.reading_report import ReadingReport, detail
 from p2ptrain.data.tokens import shingles
 from p2ptrain.data.tokens.corpus import BLOCK_BYTES_MAX
-from p2ptrain.data.tokens.documents import HELD_SHARE, passages
+from p2ptrain.data.tokens.drawing import HELD_SHARE, passages
 from p2ptrain.data.tokens.template import ChatEncoder, Note
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.scorecard import LEARNT

@@ -1,8 +1,7 @@
 """Enters the division of documents in the swarm's ledger, and divides changed ones as they were before.
 
-A *unit* is a document, or a passage of a long one. Its row has its end, its key, the user's split and the
-number of its record. The rules are those of `sources/dividing.py`, with one more: text from another path, as
-in a later stage, may be held out if its shingles show that it is no copy.
+For *units*, see `drawing.py`. The rules are those of `sources/dividing.py`, with one more: text from another
+path, as in a later stage, may be held out if its shingles show that it is no copy.
 """
 
 import re
@@ -19,13 +18,12 @@ from msgspec.structs import replace
 from p2ptrain.data.loaders.files import walk
 from p2ptrain.data.loaders.images import cache_key
 from p2ptrain.data.personal.replacing import Replacer
-from p2ptrain.data.personal.rules import Rules
 from p2ptrain.data.personal.senders import Renaming
-from p2ptrain.data.records.collection import Collection
+from p2ptrain.data.records.collection import Collection, Reader
 from p2ptrain.data.records.kinds import END
 from p2ptrain.data.sources import dividing
-from p2ptrain.data.sources.ledger import CHANGED, NEW, Entries, Ledger, Passage
-from p2ptrain.data.sources.splits import TEST, TRAIN, VALIDATION, are_among, key_of
+from p2ptrain.data.sources.ledger import NEW, Entries, Ledger, Passage
+from p2ptrain.data.sources.splits import MIX, TEST, TRAIN, VALIDATION, are_among, key_of
 from p2ptrain.data.tokens import held_out, shingles
 
 COPIED_SHARE = 0.3
@@ -34,8 +32,8 @@ COPIED_SHARE = 0.3
 EDGE_BYTES = 64
 """An edited passage that ends so near an end of its record reaches to that."""
 
-STAND_INS = "stand-ins"
-"""This file is beside a division in which trained text stands in for held-out text."""
+DOUBT = "doubt"
+"""This file is beside a division whose held-out text is not all new, and says why."""
 
 
 class Earlier(NamedTuple):
@@ -45,13 +43,15 @@ class Earlier(NamedTuple):
     fixed: Any
 
 
-def ledger_for(source: Path, replacing: Rules) -> str:
+def ledger_for(source: Path, reader: Reader) -> str:
     """Return `Reader.ledger` for some files. It is empty until the text changes, to share the cache."""
     ledger = Ledger.of_swarm("text")
     if ledger is None:
         return ""
     files = [(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in walk(source)]
-    state = cache_key(files, replacing) if replacing else cache_key(files)
+    state = cache_key(files, reader.replacing) if reader.replacing else cache_key(files)
+    if not reader.is_earlier:  # a later stage may draw otherwise from the same files
+        state = cache_key(state, reader.files)
     with ledger.changing() as entries:
         if not entries.table:
             entries.origin = entries.latest = state
@@ -167,7 +167,8 @@ def _cut(collection: Collection, units: Any, starts: Any, stops: Any) -> tuple[A
     at_edges = np.concatenate([[0], ends, ends - len(END)])
     edges = np.union1d(np.setdiff1d(np.concatenate([starts, stops]), at_edges), ends[cut])
     records = ends.searchsorted(edges)
-    pieces = np.column_stack([edges, edges, given[records], records])  # its position serves as a piece's key
+    keys = edges * MIX.view(np.int64)  # its position serves as a piece's key
+    pieces = np.column_stack([edges, keys, given[records], records])
     units = np.concatenate([units[~np.isin(units[:, 3], cut)], pieces])
     return units[units[:, 0].argsort()], cut
 
@@ -220,10 +221,13 @@ def _forget(entries: Entries, gone: list[Passage], source: int) -> list[Passage]
     return [one for one in gone if one.source not in (0, source)]
 
 
+def doubt(collection: Collection, cause: str) -> None:
+    (collection.folder / DOUBT).write_bytes(cause.encode())
+
+
 def caveats(collection: Collection) -> tuple[str, ...]:
     """Return what whoever reads a score of this division must know."""
-    ledger = Ledger.of_swarm("text")
-    if ledger is None or not collection.is_remembered:
-        return ()
-    has_stand_ins = (collection.folder / STAND_INS).exists()
-    return tuple(dividing.doubts(ledger.read().lost or (CHANGED if has_stand_ins else "")))
+    ledger = Ledger.of_swarm("text") if collection.is_remembered else None
+    file = collection.folder / DOUBT
+    cause = (ledger and ledger.read().lost) or (file.read_bytes().decode() if file.exists() else "")
+    return tuple(dividing.doubts(cause))

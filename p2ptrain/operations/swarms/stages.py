@@ -160,6 +160,8 @@ def next_settings(
         raise ConfigError(f"a stage cannot change `{fixed[0]}`", "create a new swarm for another model")
     kept = (*OF_THE_MODEL, *OF_THE_RECIPE, *(() if has_new_data else OF_THE_FILES))
     settings = {name: one for name, one in before.task_config.items() if name in kept}
+    if not has_new_data:  # the same text must be held out
+        settings["reader"] = before.task_config.get("reader", 1)
     if not settings.get("model"):
         settings.setdefault("edition", 1)
         context = typed.get("context") or settings["context"]
