@@ -29,7 +29,8 @@ from p2ptrain.data.records.kinds import TYPED, BadRecordError
 from p2ptrain.data.shards.conversations import usable_tokens
 from p2ptrain.data.sources.reading_report import ReadingReport
 from p2ptrain.data.tokens.corpus import read_tokenizer
-from p2ptrain.data.tokens.documents import MARGIN_BYTES, passages
+from p2ptrain.data.tokens.documents import MARGIN_BYTES
+from p2ptrain.data.tokens.drawing import passages
 from p2ptrain.data.tokens.encoder import TextEncoder
 from p2ptrain.data.tokens.examples import IGNORED, Example, example_of
 from p2ptrain.data.tokens.template import ChatEncoder

@@ -94,7 +94,7 @@ class Format:
         return record
 
     def used(self, names: Collection[str]) -> tuple[str, ...]:
-        """Return those of a file's fields that may decide what its records are; none if it has no usual one."""
+        """Return the fields that may decide what a file's records are; none if it has no usual one."""
         keys = self.wanted & set(map(_key, names))
         may_talk = not keys <= set(DOCUMENTS) or self._renamed
         keys |= {*NAMES, *MEDIA, *VERDICTS, "functions", "chattemplatekwargs"} if keys and may_talk else set()

@@ -220,7 +220,7 @@ def _batches(
 
 
 class _Excerpt(io.RawIOBase):
-    """A file of `size` bytes of which only some stretches are `known`, by their starts. The rest reads as zeros."""
+    """A file of `size` bytes with some `known` stretches, by their starts. The rest reads as zeros."""
 
     def __init__(self, size: int, known: dict[int, bytes]) -> None:
         self._size = size

@@ -180,7 +180,8 @@ def download(address: str, wanted: list[HubFile]) -> Path:
     if total > DOWNLOAD_BYTES_MAX:
         raise ConfigError(
             f"{address} cannot be read in parts, and its {human_bytes(total)} are too much to download",
-            f"name one file, or the hub's Parquet copy of its first 5 GB: {HUB_PREFIX}{source.repository}@{hub.PARQUET_BRANCH}",
+            f"name one file, or the hub's Parquet copy of its first 5 GB: "
+            f"{HUB_PREFIX}{source.repository}@{hub.PARQUET_BRANCH}",
         )
     key = hashlib.sha256(repr(wanted).encode()).hexdigest()[:16]
     folder = files.cache() / "hub" / key

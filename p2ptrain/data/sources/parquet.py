@@ -33,7 +33,7 @@ ROW_SLACK = 16
 
 @contextmanager
 def opened(file: Path, source: Any, footer: Any = None, columns: Collection[str] = ()) -> Iterator[Parquet]:
-    """`source` is a path or a stream, and `file` its name. For `columns`, see `chunks_of`. Raises ConfigError."""
+    """`source` is a path or a stream, and `file` its name. No `columns` means all. Raises ConfigError."""
     open_file = partial(ParquetFile, source, buffer_size=MIB, pre_buffer=False)
     try:
         with open_file(metadata=footer) as stored:

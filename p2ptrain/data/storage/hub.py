@@ -96,7 +96,11 @@ def address_of(text: str) -> str:
                 f"{clean(text, 200)} searches or filters the data set, which p2ptrain cannot do",
                 "leave out the part from `?` on to train on all rows, or download those that you want",
             )
-        inner = f"#{quote(unquote(page[4]))}" if page[4] else unquote(page[3] or "")
+        inner = (
+            f"#{quote(unquote(page[4]))}"
+            if page[4] not in (None, "default", "default/train")
+            else unquote(page[3] or "")
+        )
         text = f"{HUB_PREFIX}{page[1]}{revision}{inner}"
     text = SHORT_NAMES.get(text.lower(), text).rstrip("/")
     if _ADDRESS.fullmatch(text):

@@ -41,6 +41,7 @@ TRAINED_MAX = 0.1
 
 COPIED = "the training text has had copies of the held-out text"
 
+CHUNK_BYTES = 4 * MIB
 MARGIN_BYTES = 256
 SEARCH_BYTES = 2 * KIB
 
@@ -166,10 +167,10 @@ def _chunks(stream: IO[bytes], ends: Any, is_chosen: Any) -> Iterator[bytes]:
     for start, stop in map(np.ndarray.tolist, edges.reshape(-1, 2)):
         at = stream.seek(start)
         while at < stop:
-            if size >= MIB:
+            if size >= CHUNK_BYTES:
                 yield b"".join(pieces)
                 pieces, size = [], 0
-            pieces.append(stream.read(min(MIB - size, stop - at)))
+            pieces.append(stream.read(min(CHUNK_BYTES - size, stop - at)))
             pieces.append(stream.readline(min(BLOCK_BYTES_MAX, stop - stream.tell())))
             size, at = size + stream.tell() - at, stream.tell()
         if not (pieces[-1] or pieces[-2]).endswith(END):

@@ -7,6 +7,7 @@ across small edits. A copy goes if it has eight words or is a whole line. Common
 
 import zlib
 from collections.abc import Collection
+from itertools import combinations
 from typing import Any
 
 import numpy as np
@@ -37,12 +38,18 @@ PROBED_BYTES = 16 * MIB
 
 SCREENED_BYTES = WORD * PROBED_BYTES
 """A longer text is first probed as it stands, which is several times quicker. Only the blocks near a hit are
-reduced to letters. A copy is then found if it is a whole line, or has 47 bytes with the same punctuation."""
+reduced to letters. A copy is then found if it is a whole line, or has 55 bytes with the same punctuation."""
 
-BLOCK_BYTES, NEAR_BLOCKS, SCREEN_STRIDE = 64, 2, 2 * WORD
+BLOCK_BYTES, NEAR_BLOCKS, SCREEN_STRIDE = 64, 3, 2 * WORD
+
+_KEPT = np.uint64(2**64 - 2**25)
+"""The bits of a shingle's hash. The others can number the letters of 32 MiB."""
 
 _PLAIN = np.uint64(0xD5D5_D5D5_D5D5_D5D5)
 """Without the other bits, a line break is a space, and a capital is a small letter."""
+
+_BITS = np.array([sum(1 << at for at in one) for one in combinations(range(16), 4)][::7][:256], np.uint16)
+"""A hash sets one of these in a filter."""
 
 _BYTES = np.uint64(1) << np.arange(0, 64, 8, dtype=np.uint64)
 
@@ -64,7 +71,7 @@ class Sieve:
         hashes = _shingles(self._held, 1)
         order, firsts = _grouped(hashes)
         counts = np.add.reduceat(_is_original(hashes)[order], firsts, dtype=np.int32)
-        self._places = np.minimum.reduceat(order, firsts)[counts < COMMON_MIN]
+        self._places = order[firsts[counts < COMMON_MIN]]
         self._shingles = _Table(hashes[self._places])
         del hashes, order, firsts, counts
         self._screen = _Table(np.sort(_stretches(_padded(held), 1)[1])) if size > SCREENED_BYTES else None
@@ -104,6 +111,12 @@ class Sieve:
         is_blank = letters.raw <= ord(" ")
         gaps = Marks(is_blank[1:] & ~is_blank[:-1])
         words = gaps.before(stops - 1) - gaps.before(starts) + 1
+        for near in (starts - 1).clip(0), stops.clip(0, len(text) - 1):  # a part of a word does not count
+            words -= (
+                (letters.marks.before(near + 1) > letters.marks.before(near))
+                & (near != starts)
+                & (near != stops - 1)
+            )
         is_copy = (words >= COPY_WORDS) | (lasts - firsts >= COPY_LETTERS)
         starts = _at_edges(letters, firsts[is_copy], starts[is_copy], -1)
         stops = _at_edges(letters, lasts[is_copy], stops[is_copy], 1)
@@ -141,21 +154,24 @@ class Sieve:
 
 
 class _Table:
-    """Sorted hashes. Two filters spare most searches, each of which would wait for memory many times."""
+    """Sorted hashes. A Bloom filter spares most searches, each of which would wait for memory many times."""
 
     def __init__(self, hashes: Any) -> None:
         self._hashes = hashes
-        self._shift = np.uint64(64 - (4 * len(hashes) + 1).bit_length())
-        self._filters = np.zeros((2, 1 << 64 - int(self._shift)), np.bool_)
-        self._filters[0, self._slots(hashes)] = self._filters[1, self._slots(hashes * MIX)] = True
+        self._shift = np.uint64(64 - (len(hashes) + 1).bit_length())
+        self._filter = np.zeros(1 << 64 - int(self._shift), np.uint16)
+        np.bitwise_or.at(self._filter, self._slots(hashes), self._bits(hashes))
 
     def _slots(self, hashes: Any) -> Any:
         return (hashes >> self._shift).view(np.int64)
 
+    def _bits(self, hashes: Any) -> Any:
+        return _BITS.take((hashes >> np.uint64(25)).astype(np.uint8))
+
     def find(self, hashes: Any) -> tuple[Any, Any]:
         """Return the indices of those that it has, and their numbers in it."""
-        some = np.flatnonzero(self._filters[0].take(self._slots(hashes)))
-        some = some[self._filters[1].take(self._slots(hashes[some] * MIX))]
+        bits = self._bits(hashes)
+        some = np.flatnonzero(self._filter.take(self._slots(hashes)) & bits == bits)
         numbers = self._hashes.searchsorted(hashes[some]).clip(0, len(self._hashes) - 1)
         is_there = self._hashes[numbers] == hashes[some]
         return some[is_there], numbers[is_there]
@@ -173,24 +189,26 @@ def _shingles(letters: Letters, stride: int) -> Any:
     hashes = letters.spaced_words(0, count, stride) * MIX
     for first in range(WORD, LETTERS, WORD):
         _stirred(hashes, letters.spaced_words(first, count, stride))
-    return hashes
+    return hashes & _KEPT
 
 
 def _stretches(raw: Any, stride: int) -> tuple[Any, Any]:
-    """Return the places and hashes of stretches of 32 bytes, and of the lines that are too short for them."""
+    """Return the places and hashes of stretches of 40 bytes, and of the lines that are too short for them."""
     words: Any = np.ndarray(len(raw) - WORD + 1, "<u8", raw, strides=(1,))
     halves = (words[:-WORD:stride] & _PLAIN) * MIX + (words[WORD::stride] & _PLAIN)
     halves ^= halves >> np.uint64(32)
-    later = halves[SCREEN_STRIDE // stride :]
+    lasts = words[4 * WORD :: stride]
+    hashes = halves[: len(lasts)] * MIX + halves[SCREEN_STRIDE // stride :][: len(lasts)]
+    _stirred(hashes, lasts & _PLAIN)
     stops = np.flatnonzero(raw <= ord("\n"))
     sizes = np.diff(stops, prepend=-1) - 1
-    is_short = (sizes >= repeats.LETTERS_MIN) & (sizes < 3 * SCREEN_STRIDE)
+    is_short = (sizes >= repeats.LETTERS_MIN) & (sizes < 5 * WORD + SCREEN_STRIDE)
     starts, lasts = (stops - sizes)[is_short], stops[is_short] - WORD
     lines = sizes[is_short].astype(np.uint64)
     for places in (starts, (starts + lasts) >> 1, lasts):
         _stirred(lines, words[places] & _PLAIN)
-    places = np.append(np.arange(0, stride * len(later), stride), starts)
-    return places, np.append((halves[: len(later)] * MIX + later) * MIX, lines)
+    places = np.append(np.arange(0, stride * len(hashes), stride), starts)
+    return places, np.append(hashes, lines)
 
 
 def _padded(text: bytes) -> Any:
@@ -210,9 +228,15 @@ def _short_lines(letters: Letters) -> tuple[Any, Any]:
 
 
 def _grouped(hashes: Any) -> tuple[Any, Any]:
-    """Return the order that sorts them, and where in it each distinct one begins."""
-    order = hashes.argsort().astype(np.int32)
-    ordered = hashes[order]
+    """Return the order that sorts them by their `_KEPT` bits, and where in it each distinct one begins.
+
+    Their places take the other bits, since `sort` is several times quicker than `argsort`.
+    """
+    ordered = hashes & _KEPT
+    ordered |= np.arange(len(hashes), dtype=np.uint32)
+    ordered.sort()
+    order = (ordered & ~_KEPT).astype(np.int32)
+    ordered &= _KEPT
     return order, np.flatnonzero(np.append(len(order) > 0, ordered[1:] != ordered[:-1]))
 
 
@@ -220,7 +244,7 @@ def _is_original(hashes: Any) -> Any:
     """Mark the shingles that are in no repeat of an earlier sentence. Such a repeat makes nothing common."""
     order, firsts = _grouped(hashes[:-LETTERS] * MIX + hashes[LETTERS:])
     is_repeat = np.ones(len(order), np.bool_)
-    is_repeat[np.minimum.reduceat(order, firsts)] = False
+    is_repeat[order[firsts]] = False
     is_original = np.ones(len(hashes), np.bool_)
     for offset in range(LETTERS + 1):
         is_original[offset : offset + len(order)] &= ~is_repeat
