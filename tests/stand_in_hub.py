@@ -45,6 +45,7 @@ class Repository:
     gated: bool = False
     private: bool = False
     commit: str = "c0ffee" + "0" * 34
+    branch: str = "main"
     stale_etags: dict = field(default_factory=dict)
     """Hashes that the hub goes on stating for files whose bytes have changed."""
 
@@ -113,7 +114,7 @@ class Handler(BaseHTTPRequestHandler):
             return self.reply(429, {"RateLimit": '"resolvers";r=0;t=0'})
         if (repository := hub.repositories.get(name)) is None or (repository.private and not has_access):
             return self.reply(401, {"X-Error-Code": "RepoNotFound"})
-        if revision not in ("", "main", repository.commit):
+        if revision not in ("", repository.branch, repository.commit):
             return self.reply(404, {"X-Error-Code": "RevisionNotFound"})
         if verb == "tree":
             return self.tree(repository, path, url)

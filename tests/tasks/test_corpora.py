@@ -25,6 +25,7 @@ from p2ptrain.tasks import text
 from p2ptrain.trainer.libraries import require
 from tests.own_files import own_cache, records, story, write_parquet  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
+from tests.tasks.crawls import Language
 from tests.tasks.hub_swarms import (
     found,
     small_shards,  # noqa: F401
@@ -187,7 +188,8 @@ def test_an_unclear_choice_is_left_to_the_user(tmp_path, names, subsets, answer,
 def test_held_out_text_comes_from_all_sources_and_is_never_trained_on(hub, tmp_path, monkeypatch, suffix):
     monkeypatch.setattr("p2ptrain.data.shards.hub_survey.HUB_SHARD_BYTES", 30_000)
     monkeypatch.setattr("p2ptrain.data.shards.hub_survey.OPENING_BYTES", 10**6)
-    sources = {name: [f"{name}{at} {story(1, at)}" for at in range(5000)] for name in "WXYZ"}
+    say = Language(0)
+    sources = {name: [f"{name}{at} {say.sentence(5, 6)}" for at in range(5000)] for name in "WXYZ"}
     for name, some in sources.items():
         written(
             tmp_path / f"set/{name}.{suffix}", lines(some) if suffix == "jsonl" else "\n".join(some).encode()

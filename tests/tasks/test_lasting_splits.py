@@ -225,6 +225,8 @@ def test_a_text_that_is_cut_into_chapters_holds_out_nothing_that_was_trained_on(
 
 
 def test_records_stay_and_new_ones_are_held_out_too(tmp_path, remembers):
+    """Their lots keep them in place even without a ledger."""
+
     def write(numbers):
         records = (json.dumps({"text": lines([one])}) + "\n" for one in numbers)
         (tmp_path / "a.jsonl").write_text("".join(records))
@@ -233,7 +235,8 @@ def test_records_stay_and_new_ones_are_held_out_too(tmp_path, remembers):
     member = text_member(tmp_path, write(range(400)))
     shuffled = Random(0).sample(range(-400, 400), 800)
     changes = [lambda one=one: write(one) for one in (range(-400, 400), shuffled[100:], shuffled)]
-    last = stay_through(member, lambda: splits_of_lines(member), changes, remembers)
+    changes = changes if remembers else [lambda one=one: (one(), member.forget()) for one in changes]
+    last = stay_through(member, lambda: splits_of_lines(member), changes, True)
     assert 10 < sum(last.get(str(one)) == "test" for one in range(-400, 0)) < 30
 
 

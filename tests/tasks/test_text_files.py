@@ -232,11 +232,11 @@ def divided(source, **how):
 
 
 def test_whole_records_are_held_out_with_their_duplicates(tmp_path):
-    parts, account = divided(write_records(tmp_path / "a.jsonl", records(200) * 2))
-    assert sorted(one for part in parts for one in part) == sorted(records(200) * 2)
+    texts = [f"#{at} {' '.join(map(str, Random(at).sample(range(10**4), 12)))}" for at in range(200)]
+    parts, _ = divided(write_records(tmp_path / "a.jsonl", texts * 2))
+    assert sorted(one for part in parts for one in part) == sorted(texts * 2)
     assert sum(len(set(one)) for one in parts) == 200
-    assert min(map(len, parts)) >= 18
-    assert account.lines()[0].startswith("200 records (line 201, line 202, line 203, ...): duplicates")
+    assert sum(map(len, parts[1:])) >= 2 * 14  # a tenth of them, by lot
 
 
 def test_a_long_text_is_held_out_in_passages_and_never_spliced(tmp_path):

@@ -15,6 +15,7 @@ import torch
 from filelock import FileLock
 from torch import Tensor
 
+from p2ptrain.data.records.cache import BYTES_MIN
 from p2ptrain.data.records.collection import DIVIDED, Collection
 from p2ptrain.data.records.kinds import END
 from p2ptrain.data.sources import splits
@@ -144,7 +145,9 @@ def _write_splits(collection: Collection) -> ReadingReport:
         sample = "".join(block for one in held for block in one.spread(HELD_IN_ALL_MAX)).encode()
         before = int(np.diff(ends, prepend=0).sum(where=found == splits.TRAIN))
         sieve = Sieve(sample, repeated.phrases, size)
-        if write(splits.TRAIN, sieve.sifted) < LEFT_MIN * min(before, repeated.distinct_bytes):
+        if write(splits.TRAIN, sieve.sifted) < LEFT_MIN * min(
+            before, max(repeated.distinct_bytes, BYTES_MIN)
+        ):
             if given.any() and not collection.reader.is_earlier:
                 raise _too_alike()
             write(splits.TRAIN)

@@ -74,6 +74,14 @@ class Letters:
         self.lines = np.concatenate([[0], breaks + 1, [len(text)]])
         self.firsts = self.marks.before(self.lines)
 
+    def whole_words(self, starts: Any, stops: Any) -> Any:
+        """Count the words between bytes at which a letter starts and one stops."""
+        is_blank = self.raw <= ord(" ")
+        gaps = Marks(is_blank[1:] & ~is_blank[:-1])
+        begun = self.marks.before(starts) - self.marks.before((starts - 1).clip(0))
+        unended = self.marks.before((stops + 1).clip(0, len(self.raw))) - self.marks.before(stops)
+        return gaps.before(stops - 1) - gaps.before(starts) + 1 - begun - unended
+
     def words(self, starts: Any) -> Any:
         """Return the `WORD` letters from each start on, as uint64. Beyond either end there are zeros."""
         return self._words[starts + WORD]

@@ -28,7 +28,7 @@ USUAL_SHARE = 0.9
 
 
 class Repeats(NamedTuple):
-    """`phrases` are hashes of the short lines that recur, if they are too few to be a text of their own.
+    """`phrases` are hashes of the short lines that recur, if all that recurs is too little to be a text.
 
     Such headings and formulas are part of the language, and no repeats.
     """
@@ -86,7 +86,7 @@ class _Tally:
         pieces, counts = np.unique(np.concatenate(self._pieces), return_counts=True)
         sizes = (pieces >> np.uint64(32)).astype(np.int64)
         is_phrase = (counts > 1) & (sizes <= PHRASE_LETTERS_MAX)
-        is_phrase &= sizes[is_phrase].sum() < BYTES_MIN
+        is_phrase &= sizes[counts > 1].sum() < BYTES_MIN
         is_repeated = (counts > 1) & ~is_phrase
         # The unread text is new as often as the sample has something only once (Good 1953).
         repeated = (sizes * (counts - 1 / times))[is_repeated].sum()

@@ -15,7 +15,7 @@ import numpy as np
 from p2ptrain.data.records.kinds import END
 from p2ptrain.data.sources.splits import MIX
 from p2ptrain.data.tokens import repeats
-from p2ptrain.data.tokens.letters import WORD, Letters, Marks
+from p2ptrain.data.tokens.letters import WORD, Letters
 from p2ptrain.protocol.limits import MIB
 
 LETTERS = 3 * WORD
@@ -27,6 +27,9 @@ COMMON_MIN = 3
 
 GAP_LETTERS, SHIFT_LETTERS = 96, 32
 """Edits within a copy may hide so many letters from the probes, and add or remove so many."""
+
+EDITED_LETTERS = 2 * COPY_LETTERS
+"""A copy whose edits leave no eight words in a row has so many letters between them."""
 
 EDGE_LETTERS = 8
 """A copy that ends so near the end of a line ends there."""
@@ -71,9 +74,12 @@ class Sieve:
         hashes = _shingles(self._held, 1)
         order, firsts = _grouped(hashes)
         counts = np.add.reduceat(_is_original(hashes)[order], firsts, dtype=np.int32)
-        self._places = order[firsts[counts < COMMON_MIN]]
+        is_common = np.zeros(len(order), np.bool_)
+        is_common[order] = (counts >= COMMON_MIN).repeat(np.diff(firsts, append=len(order)))
+        # A shingle that is mostly of such a phrase would be hit by chance.
+        self._places = order[firsts][~_widened(is_common, LETTERS // 2, LETTERS // 2)[order[firsts]]]
         self._shingles = _Table(hashes[self._places])
-        del hashes, order, firsts, counts
+        del hashes, order, firsts, counts, is_common
         self._screen = _Table(np.sort(_stretches(_padded(held), 1)[1])) if size > SCREENED_BYTES else None
 
     def sifted(self, text: bytes) -> bytes:
@@ -101,25 +107,23 @@ class Sieve:
         skipped = near - np.arange(len(near))
         own = skipped[copies.sum(1) // (2 * BLOCK_BYTES)]
         bounds = (BLOCK_BYTES * skipped.searchsorted(own, side)[:, None] for side in ("left", "right"))
-        return (copies.clip(*bounds) + BLOCK_BYTES * own[:, None]).clip(0, len(text))
+        copies = (copies.clip(*bounds) + BLOCK_BYTES * own[:, None]).clip(0, len(text))
+        while (is_inside := raw[copies] & 0xC0 == 0x80).any():  # of a character
+            copies += is_inside
+        return copies
 
     def _copies(self, text: bytes) -> Any:
         """Return the byte at which each starts and stops, in order and apart from each other."""
         letters = Letters(text)
-        firsts, lasts = self._runs(letters)
+        firsts, lasts, goes_on = self._runs(letters)
         starts, stops = letters.marks.place(firsts), letters.marks.place(lasts - 1) + 1
-        is_blank = letters.raw <= ord(" ")
-        gaps = Marks(is_blank[1:] & ~is_blank[:-1])
-        words = gaps.before(stops - 1) - gaps.before(starts) + 1
-        for near in (starts - 1).clip(0), stops.clip(0, len(text) - 1):  # a part of a word does not count
-            words -= (
-                (letters.marks.before(near + 1) > letters.marks.before(near))
-                & (near != starts)
-                & (near != stops - 1)
-            )
-        is_copy = (words >= COPY_WORDS) | (lasts - firsts >= COPY_LETTERS)
-        starts = _at_edges(letters, firsts[is_copy], starts[is_copy], -1)
-        stops = _at_edges(letters, lasts[is_copy], stops[is_copy], 1)
+        is_enough = (letters.whole_words(starts, stops) >= COPY_WORDS) | (lasts - firsts >= COPY_LETTERS)
+        heads, tails = np.flatnonzero(~goes_on), np.flatnonzero(~np.roll(goes_on, -1))
+        is_copy = np.logical_or.reduceat(is_enough, heads) | (
+            np.add.reduceat(lasts - firsts, heads) >= EDITED_LETTERS
+        )
+        starts = _at_edges(letters, firsts[heads[is_copy]], starts[heads[is_copy]], -1)
+        stops = _at_edges(letters, lasts[tails[is_copy]], stops[tails[is_copy]], 1)
         numbers, hashes = _short_lines(letters)
         numbers = numbers[self._lines.find(hashes)[0]]
         starts, stops = (
@@ -135,22 +139,20 @@ class Sieve:
         )
         return np.column_stack([starts, stops])
 
-    def _runs(self, letters: Letters) -> tuple[Any, Any]:
-        """Return the letter at which each run of hits starts, and that at which it stops."""
+    def _runs(self, letters: Letters) -> tuple[Any, Any, Any]:
+        """Return the letters at which each run of hits starts and stops, and whether it follows an edit."""
         probes, numbers = self._shingles.find(_shingles(letters, self._stride))
         here, there = probes * self._stride, self._places[numbers]
-        if not len(here):
-            return here, here
-        steps = np.diff(here)
-        is_edited = (steps <= GAP_LETTERS) & (np.abs(np.diff(there) - steps) <= SHIFT_LETTERS)
-        is_apart = (steps > self._stride) & ~is_edited
-        first, last = np.append(True, is_apart), np.append(is_apart, True)
+        steps = np.diff(here, prepend=-2 * GAP_LETTERS)
+        goes_on = (steps <= GAP_LETTERS) & (np.abs(np.diff(there, prepend=0) - steps) <= SHIFT_LETTERS)
+        first = steps > self._stride
+        last = np.roll(first, -1)
         # The probes have skipped some letters, so those on either side are compared.
         before = letters.words(here[first] - WORD) ^ self._held.words(there[first] - WORD)
         after = letters.words(here[last] + LETTERS) ^ self._held.words(there[last] + LETTERS)
         starts = here[first] - WORD + _BYTES.searchsorted(before, "right")
         stops = here[last] + LETTERS + WORD - _BYTES.searchsorted(after.byteswap(), "right")
-        return starts.clip(0), stops.clip(0, letters.count)
+        return starts.clip(0), stops.clip(0, letters.count), goes_on[first]
 
 
 class _Table:
@@ -243,12 +245,17 @@ def _grouped(hashes: Any) -> tuple[Any, Any]:
 def _is_original(hashes: Any) -> Any:
     """Mark the shingles that are in no repeat of an earlier sentence. Such a repeat makes nothing common."""
     order, firsts = _grouped(hashes[:-LETTERS] * MIX + hashes[LETTERS:])
-    is_repeat = np.ones(len(order), np.bool_)
+    is_repeat = np.arange(len(hashes)) < len(order)
     is_repeat[order[firsts]] = False
-    is_original = np.ones(len(hashes), np.bool_)
-    for offset in range(LETTERS + 1):
-        is_original[offset : offset + len(order)] &= ~is_repeat
-    return is_original
+    return ~_widened(is_repeat, 0, LETTERS)
+
+
+def _widened(is_marked: Any, before: int, after: int) -> Any:
+    """Also mark so many places before and after each mark."""
+    wide = np.zeros(before + len(is_marked) + after, np.bool_)
+    for offset in range(before + 1 + after):
+        wide[offset : offset + len(is_marked)] |= is_marked
+    return wide[before : before + len(is_marked)]
 
 
 def _at_edges(letters: Letters, numbers: Any, places: Any, outwards: int) -> Any:
