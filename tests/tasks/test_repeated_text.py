@@ -190,7 +190,7 @@ def test_of_a_long_test_file_a_sample_is_scored_and_none_is_trained(tmp_path, mo
 
 def test_a_text_with_nothing_left_to_train_on_gets_a_caveat(tmp_path):
     say = Language(0)
-    for count, has_caveat in (3, True), (300, False):
+    for count, has_caveat in (1, True), (300, False):
         lines = [say.sentence() for _ in range(count)]
         source = folder_of(tmp_path / str(count) / "a", {"a.txt": "\n".join(say.rng.choices(lines, k=900))})
         assert bool(text.data(configured(source.parent, source), "test").caveats) == has_caveat

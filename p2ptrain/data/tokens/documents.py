@@ -168,15 +168,19 @@ def _chunks(stream: IO[bytes], ends: Any, is_chosen: Any) -> Iterator[bytes]:
     edges = np.append(0, ends)[np.flatnonzero(np.diff(is_chosen, prepend=False, append=False))]
     pieces, size = list[bytes](), 0
     for start, stop in map(np.ndarray.tolist, edges.reshape(-1, 2)):
-        at = stream.seek(start)
+        at = start
         while at < stop:
             if size >= CHUNK_BYTES:
                 yield b"".join(pieces)
                 pieces, size = [], 0
-            pieces.append(stream.read(min(CHUNK_BYTES - size, stop - at)))
-            pieces.append(stream.readline(min(BLOCK_BYTES_MAX, stop - stream.tell())))
-            size, at = size + stream.tell() - at, stream.tell()
-        if not (pieces[-1] or pieces[-2]).endswith(END):
+            end = min(stop, at + CHUNK_BYTES - size)
+            if end < stop:
+                stream.seek(end)
+                ahead = stream.read(min(BLOCK_BYTES_MAX, stop - end))
+                end += ahead.replace(END, b"\n").find(b"\n") + 1 or TextEncoder.safe_cut(ahead)
+            pieces.append(stream.read(end - stream.seek(at)))
+            size, at = size + end - at, end
+        if not pieces[-1].endswith(END):
             pieces.append(END)  # what follows does not belong to it
     yield b"".join(pieces)
 
