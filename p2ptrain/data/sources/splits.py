@@ -43,7 +43,10 @@ def split_named(name: str) -> int | None:
 
 
 def splits_of_files(root: Path, files: Sequence[Path]) -> list[int | None]:
-    """Return the split that each file's path names. `test-plan.md` counts only beside a `train` file."""
+    """Return the split that each file's path names. `test-plan.md` counts only beside a `train` file.
+
+    Texts heed these only if all files have one; see `records/collection.py`.
+    """
     paths = [Path(unpacked_name(str(one))) for one in (file.relative_to(root) for file in files)]
     names = [(one.stem, *reversed(one.parent.parts)) for one in paths]
     found = [next((at for at in map(split_named, one) if at is not None), None) for one in names]
