@@ -121,6 +121,11 @@ WRAPPED = {
         ),
         TEXTS[:1],
     ),
+    "joined.txt": (
+        f"{MARK.format('START')}A book\n{MARK.format('END')}{'other text ' * 3000}",
+        ["A book", "other text " * 3000],
+    ),
+    "part.htm": (f"<div>{ESCAPED[1].replace('\n\n', '<p>')}</div>", SIGNED[1:2]),
     "a.html": (
         "<!DOCTYPE html>\n<title>A</title><script>a < b</script><nav><a>Home</a></nav>\n<p>"
         + ESCAPED[0].replace(" ", "\n  ").replace("\n\n", "</p>\n<p>").replace("pepper", "<i>pep</i>per"),

@@ -349,7 +349,7 @@ class _Writer:
         reader = self._reader
         count = unknown = 0
         problem = ""
-        has_rows = not (reader.is_earlier or reader.field)
+        has_rows = not (reader.is_earlier or reader.format.names_fields)
         wanted = {
             *reader.format.wanted,
             *(messengers.ROW_TEXTS if has_rows and suffix_of(file) in (*CSV, *WORKBOOKS) else ()),

@@ -74,6 +74,7 @@ class Format:
             )
         self._field = _key(field)
         self._renamed = {own: usual for usual, own in pairs}
+        self.names_fields = bool(field) or not ROLES.keys() >= set(self._renamed.values())
         self.wanted = {self._field} if field else NAMES | self._renamed.keys()
 
     def record(self, raw: Any, place: str, account: ReadingReport) -> Record:

@@ -143,23 +143,24 @@ def stretches(chats: Iterable[Chat], place: str, account: ReadingReport) -> Iter
 
 def in_rows(records: Iterator[Found], account: ReadingReport) -> Iterator[Found]:
     """Pass a file's records on, or the stretches of its chats if they are messages."""
-    first, chars = list[Found](), 0
+    first, messages, chars = list[Found](), list[Message](), 0
     for record in islice(records, JUDGED_ROWS):
         first.append(record)
-        chars += len(_row(record[1])[1].text)
-        if (not chars and len(first) > SENDERS_FEW) or chars > 10 * JUDGED_ROWS * MESSAGE_CHARS:
+        if (message := _row(record[1])[1]).sender:
+            messages.append(message)
+        chars += len(message.text)
+        if len(first) > 2 * len(messages) + SENDERS_FEW or chars > JUDGED_ROWS * STRETCH_CHARS:
             break
-    said = [one for _, raw, _ in first if (one := _row(raw)[1]).text]
-    recur = len({one.sender for one in said}) <= max(SENDERS_FEW, len(said) / 2)
-    if (
-        2 * len(said) < len(first)
-        or not said
-        or not recur
-        or median(len(one.text) for one in said) > MESSAGE_CHARS
-    ):
-        yield from chain(first, records)
-    else:
+    if 2 * len(messages) >= len(first) and _are_of_a_chat([one for one in messages if one.text]):
         yield from stretches(_chats_of(_row(raw) for _, raw, _ in chain(first, records)), "", account)
+    else:
+        yield from chain(first, records)
+
+
+def _are_of_a_chat(said: list[Message]) -> bool:
+    if not 0 < len({one.sender for one in said}) <= max(SENDERS_FEW, len(said) / 2):
+        return False
+    return median(len(one.text) for one in said) <= (STRETCH_CHARS if said[0].time else MESSAGE_CHARS)
 
 
 def _chats_of(rows: Iterator[tuple[str, Message]]) -> Iterator[Chat]:
@@ -173,13 +174,13 @@ def _chats_of(rows: Iterator[tuple[str, Message]]) -> Iterator[Chat]:
 
 
 def _row(raw: Any) -> tuple[str, Message]:
-    """Return the chat that a record belongs to, and its message. That has no text if the record is none."""
+    """Return the chat that a record belongs to, and its message. That has no sender if the record is none."""
     fields = {_key(str(name)[:200]): one for name, one in raw.items()} if isinstance(raw, dict) else {}
     is_other = any(isinstance(fields.get(one), list) for one in MESSAGES) or fields.keys() & {
         "title",
         *ANSWERS,
     }
-    if is_other or fields.keys().isdisjoint(ROW_SENDERS):
+    if is_other or fields.keys().isdisjoint(ROW_SENDERS) or fields.keys().isdisjoint(ROW_TEXTS):
         return "", Message()
     sender, text, time, chat = (
         next((fields[key] for key in keys if fields.get(key) not in (None, "")), "")

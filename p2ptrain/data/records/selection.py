@@ -47,6 +47,7 @@ DOCUMENTS = (
     ".7z",
     ".rar",
     ".arrow",
+    ".warc",
 )
 """They hold text, but not as plain text."""
 

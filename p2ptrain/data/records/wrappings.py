@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from p2ptrain.data.sources import limits, packed
-from p2ptrain.data.sources.encoding import MIXED, open_text
+from p2ptrain.data.sources.encoding import MIXED, open_text, suffix_of
 from p2ptrain.data.sources.limits import unreadable
 from p2ptrain.data.sources.reading_report import ReadingReport
 from p2ptrain.protocol.errors import reading
@@ -133,13 +133,17 @@ def _book(file: Path, encoding: str, account: ReadingReport) -> Documents:
         lines = iter(partial(stream.readline, limits.RECORD_CHARS_MAX + 1), "")
         book, first, is_inside = io.StringIO(), 1, False
         for number, line in enumerate(chain(lines, ["*** END OF THE PROJECT GUTENBERG"]), 1):
-            if mark := _MARK.match(line):
-                if is_inside:
+            if (mark := _MARK.match(line)) or book.tell() > limits.RECORD_CHARS_MAX // 4:
+                if is_inside or book.tell() > LICENCE_CHARS_MAX:
                     yield f"line {first}", book.getvalue().strip("\n")
-                book, first, is_inside = io.StringIO(), number + 1, mark[1].upper() == "START"
-            elif is_inside:
-                limits.check_record(file, book.tell() + book.write(line), f"the book in line {first}")
+                book, first = io.StringIO(), number + bool(mark)
+                is_inside = mark[1].upper() == "START" if mark else True
+            if not mark:
+                limits.check_record(file, book.write(line), f"line {number}")
 
+
+LICENCE_CHARS_MAX = 30_000
+"""More than this outside the marks is other text, which has been joined to the book."""
 
 _MARK = re.compile(r"^\*\*\* ?(START|END) OF TH(?:E|IS) PROJECT GUTENBERG.*", re.I | re.M)
 
@@ -162,9 +166,9 @@ def _subtitles(file: Path, encoding: str, account: ReadingReport) -> Documents:
     yield "", "\n".join(html.unescape(one.plaintext).strip() for one in found.get_text_events())
 
 
-def _lines(line: str) -> str:
-    """Return the pattern of a text that begins with such a line, and soon has two more."""
-    return rf"{line}(?:.*\n(?:.*\n){{0,20}}?{line}){{2}}"
+def _lines(line: str, later: str = "") -> str:
+    """Return the pattern of a text that begins with such a line, and soon has two that go on with `later`."""
+    return rf"{line}(?:.*\n(?:.*\n){{0,40}}?{line}{later}){{2}}"
 
 
 _XML = r"(?:<\?xml[^>]*>\s*)?(?:<!--(?s:.*?)-->\s*)*+"
@@ -174,6 +178,7 @@ _WHATSAPP = rf"\u200e?\[?{_DATE},? \D{{0,4}}{_TIME}(?:\W?[AaPp]\.?\s?[Mm]\.?)?(?
 _CHAT = "save it as CSV with the columns `sender` and `text`"
 
 WIKI = Form("a wiki's dump, full of markup", "<mediawiki ", hint="extract its text with WikiExtractor")
+PAGE = Form("a web page", rf"(?i:{_XML}<(?:!doctype html|html|head|body)\b)", _page)
 
 FORMS = (
     Form("WikiExtractor's output", _ARTICLE, _articles),
@@ -184,7 +189,7 @@ FORMS = (
         r"(?s:<!DOCTYPE html>.{,200}<title>Exported Data<)",
         hint="export it as JSON",
     ),
-    Form("a web page", rf"(?i:{_XML}<(?:!doctype html|html|head|body)\b)", _page),
+    PAGE,
     Form("XML", r"<\?xml|<(?:TEI|tmx|corpus|rss)\b", hint="extract its text with pandoc or xmlstarlet"),
     Form("a notebook", r'\{\s*"cells"\s*:', hint="convert it with `jupyter nbconvert --to markdown`"),
     Form("subtitles", r"WEBVTT|\[Script Info]|\d+ *\n[\d:,.]+ --> \d", _subtitles),
@@ -193,7 +198,11 @@ FORMS = (
         r"(?i:(?:.*\n){,100}?\*\*\* ?START OF TH(?:E|IS) PROJECT GUTENBERG)",
         _book,
     ),
-    Form("WhatsApp's export, or a log", _lines(_WHATSAPP), hint=f"{_CHAT}, as `whatstk-to-csv` does"),
+    Form(
+        "WhatsApp's export, or a log",
+        _lines(_WHATSAPP, r"[^:\n]+: "),
+        hint=f"{_CHAT}, as `whatstk-to-csv` does",
+    ),
     Form("Discord's export as text", r"={20,}\nGuild: ", hint="have DiscordChatExporter write CSV or JSON"),
     Form(
         "a chat's log",
@@ -223,6 +232,8 @@ def reader_of(file: Path, head: str, forms: tuple[Form, ...] = FORMS) -> Read | 
     """Return None if the text has no wrapping. Raises ConfigError for one that must be converted first."""
     head = head.replace("\r\n", "\n").replace("\r", "\n").lstrip() if forms is FORMS else head
     form = next((one for one in forms if re.match(one.start, head)), None)
+    if not form and PAGE in forms and suffix_of(file) in (".html", ".htm"):  # a part of a page
+        form = PAGE
     if form and not form.read:
         raise unreadable(file, f"it is {form.name}", form.hint)
     return form.read if form else None

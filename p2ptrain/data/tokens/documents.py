@@ -6,6 +6,7 @@
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -115,13 +116,14 @@ def _write_and_seal(collection: Collection) -> bytes:
 def _write_splits(collection: Collection) -> ReadingReport:
     account = ReadingReport()
     folder, size = collection.folder, collection.file.stat().st_size
-    repeated = repeats.in_corpus(Corpus(collection.file, size, collection.contents.digest))
     with collection.file.open("rb") as stream, doing("holding out text", size) as activity:
+        is_copy = drawing.duplicates(collection)
+        repeated = _repeats(collection, stream, is_copy)
         units = drawing.units(collection, stream, repeated.distinct_bytes)
         if earlier := remembering.as_before(collection, units):
             units = earlier.units
         ends, keys, given, _ = units.T
-        found = true = drawing.draw(collection, units, repeated.distinct_bytes, account)
+        found = true = drawing.draw(collection, units, is_copy, repeated.distinct_bytes, account)
         if earlier:
             is_drawn = found != splits.LEFT_OUT
             found, true = settled(found.astype(np.int64), earlier.fixed, drawn_splits(given), keys)
@@ -157,6 +159,16 @@ def _write_splits(collection: Collection) -> ReadingReport:
             if collection.reader.is_earlier and sieve.cut_bytes > TRAINED_MAX * len(sample):
                 remembering.doubt(collection, COPIED)
     return account
+
+
+def _repeats(collection: Collection, stream: IO[bytes], is_copy: Any) -> repeats.Repeats:
+    """Measure them without the documents that are dropped anyway."""
+    ends = collection.index()[:, 0]
+    if not is_copy.any():
+        return repeats.in_corpus(Corpus(collection.file, int(ends[-1]), collection.contents.digest))
+    size = int(np.diff(ends, prepend=0).sum(where=~is_copy))
+    every = -(-size // (repeats.CHUNKS_MAX * MIB)) or 1
+    return repeats.in_sample(islice(_chunks(stream, ends, ~is_copy), 0, None, every), size)
 
 
 def _too_alike() -> ConfigError:

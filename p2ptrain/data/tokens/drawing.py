@@ -84,10 +84,10 @@ def passages(stream: IO[bytes], size: int, step: int) -> Iterator[bytes]:
     yield ahead + stream.read(size - len(ahead))
 
 
-def draw(collection: Collection, rows: Any, distinct_bytes: int, account: ReadingReport) -> Any:
-    """Return each unit's split or `LEFT_OUT`. Raises ConfigError."""
+def draw(collection: Collection, rows: Any, is_copy: Any, distinct_bytes: int, account: ReadingReport) -> Any:
+    """Return each unit's split or `LEFT_OUT`. `is_copy` marks the `duplicates`."""
     ends, keys, given, records = rows.T
-    is_kept = _without_duplicates(collection, records, account)
+    is_kept = _without_duplicates(collection, records, is_copy, account)
     sizes = np.diff(ends, prepend=0) * is_kept
     share = min(HELD_SHARE, HELD_BYTES_MAX / sizes.sum())
     found = np.where(is_kept, given, LEFT_OUT).astype(np.int8)
@@ -119,18 +119,22 @@ def _draw_lots(found: Any, lots: Any, sizes: Any, drawn: list[int], share: float
         found[some] = np.where(ranks <= limit, split, TRAIN if split in drawn else LEFT_OUT)
 
 
-def _without_duplicates(collection: Collection, records: Any, account: ReadingReport) -> Any:
-    """Return which units stay, given the record of each. Raises ConfigError if none does."""
-    everything = np.ones(len(records), np.bool_)
-    if not collection.reader.drops_duplicates:
-        return everything
+def duplicates(collection: Collection) -> Any:
+    """Mark the documents that are dropped as exact copies. Raises ConfigError if all are."""
     _, keys, given = collection.index().T
+    if not collection.reader.drops_duplicates:
+        return np.zeros(len(keys), np.bool_)
     is_copy = splits.duplicates(keys, given, collection.earlier_keys())
     if is_copy.all():
         raise ConfigError("an earlier --data has all the documents of a later one", "name each text once")
+    return is_copy
+
+
+def _without_duplicates(collection: Collection, records: Any, is_copy: Any, account: ReadingReport) -> Any:
+    """Return which units stay, given the record of each."""
     is_kept = ~is_copy[records]
     if is_kept.sum() < len(splits.SPLITS):  # too few to divide without their copies
-        return everything
+        return np.ones(len(records), np.bool_)
     copies = np.flatnonzero(is_copy)
     account.leave_out("document", splits.DUPLICATE, *collection.places(copies), count=len(copies))
     return is_kept
