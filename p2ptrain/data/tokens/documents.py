@@ -155,7 +155,8 @@ def _write_splits(collection: Collection) -> ReadingReport:
             write(splits.TRAIN)
             remembering.doubt(collection, COPIED)
         else:
-            account.leave_out("byte", "the held-out text has the same", count=sieve.cut_bytes)
+            if sieve.cut_bytes > drawing.HELD_SHARE * before:  # any text has a few sentences twice
+                account.leave_out("byte", "the held-out text has the same", count=sieve.cut_bytes)
             if collection.reader.is_earlier and sieve.cut_bytes > TRAINED_MAX * len(sample):
                 remembering.doubt(collection, COPIED)
     return account
