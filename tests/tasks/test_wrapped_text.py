@@ -214,7 +214,7 @@ CHATS = {
     "newest-first.csv": table(
         "date username message", [(at_time(at), *one) for at, one in enumerate(CHAT)][::-1], ";"
     ),
-    "a.tsv": table("Speaker Text", CHAT, "\t"),
+    "a.tsv": table("Speaker Text", [(f"{who} ", said) for who, said in CHAT], "\t"),
     "a.jsonl": "\n".join(json.dumps({"author": {"name": who}, "body": said}) for who, said in CHAT),
     "slack.json": json.dumps(
         [
@@ -242,10 +242,11 @@ def test_records_with_a_sender_and_a_text_are_a_chat(tmp_path, name):
         ("author title text", [("Ana", "A", one) for one in LINES], {}),
         ("author text", [("Ana", one) for one in TEXTS], {}),
         ("author text", list(enumerate(LINES)), {}),
+        ("author text", [("", one) for one in LINES], {}),
         ("author text", CHAT, {"field": "text"}),
         ("author text", CHAT, {"is_earlier": True}),
     ],
-    ids=["poems", "articles", "quotations", "a named field", "a stored swarm"],
+    ids=["poems", "articles", "quotations", "no authors", "a named field", "a stored swarm"],
 )
 def test_other_records_with_an_author_stay_documents(tmp_path, header, rows, how):
     assert read(folder_of(tmp_path / "a", {"a.csv": table(header, rows)}), **how)[0] == [

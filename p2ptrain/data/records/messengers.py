@@ -158,7 +158,7 @@ def in_rows(records: Iterator[Found], account: ReadingReport) -> Iterator[Found]
 
 
 def _are_of_a_chat(said: list[Message]) -> bool:
-    if not 0 < len({one.sender for one in said}) <= max(SENDERS_FEW, len(said) / 2):
+    if not 0 < len({one.sender for one in said} - {UNKNOWN}) <= max(SENDERS_FEW, len(said) / 2):
         return False
     return median(len(one.text) for one in said) <= (STRETCH_CHARS if said[0].time else MESSAGE_CHARS)
 
@@ -192,6 +192,7 @@ def _row(raw: Any) -> tuple[str, Message]:
         sender = (isinstance(profile, dict) and profile.get("real_name")) or sender
         text = html.unescape(re.sub(r"<(?:[^<>|]*\|)?([^<>]*)>", r"\1", text))
         text = "" if str(fields.get("subtype")).startswith("channel_") else text
+    sender = sender.strip() if isinstance(sender, str) else sender
     return str(chat), _message({"from": sender, "text": text})._replace(time=_seconds(time))
 
 
