@@ -145,7 +145,7 @@ def unicode_of(file: Path, stream: IO[bytes]) -> str:
     decoder, unbroken = codecs.getincrementaldecoder("utf-8")(), 0
     try:
         for block in _blocks(stream):
-            decoder.decode(block)
+            decoder.decode(block[:1] if block.isascii() else block)  # only its start could be wrong
             unbroken = 0 if b"\n" in block or b"\r" in block else unbroken + len(block)
             if unbroken > RECORD_CHARS_MAX:  # it is JSON, or a record that its reader should refuse soon
                 return MIXED

@@ -20,7 +20,7 @@ LETTERS_MIN = 16
 PHRASE_LETTERS_MAX = 31
 """A line of up to so many letters has under eight words, as a rule."""
 
-CHUNKS_MAX = 32
+CHUNKS_MAX = 16
 """Of a longer text, so many MiB are read, and the rest is estimated."""
 
 USUAL_SHARE = 0.9
