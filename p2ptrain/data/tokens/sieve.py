@@ -197,11 +197,11 @@ def _shingles(letters: Letters, stride: int) -> Any:
 def _stretches(raw: Any, stride: int) -> tuple[Any, Any]:
     """Return the places and hashes of stretches of 40 bytes, and of the lines that are too short for them."""
     words: Any = np.ndarray(len(raw) - WORD + 1, "<u8", raw, strides=(1,))
-    hashes = words[4 * WORD :: stride] & _PLAIN
-    for first in range(0, 4 * WORD, WORD):
-        hashes *= MIX
-        hashes += words[first::stride][: len(hashes)] & _PLAIN
-    hashes *= MIX
+    halves = (words[:-WORD:stride] & _PLAIN) * MIX + (words[WORD::stride] & _PLAIN)
+    halves ^= halves >> np.uint64(32)
+    lasts = words[4 * WORD :: stride]
+    hashes = halves[: len(lasts)] * MIX + halves[SCREEN_STRIDE // stride :][: len(lasts)]
+    _stirred(hashes, lasts & _PLAIN)
     stops = np.flatnonzero(raw <= ord("\n"))
     sizes = np.diff(stops, prepend=-1) - 1
     is_short = (sizes >= repeats.LETTERS_MIN) & (sizes < 5 * WORD + SCREEN_STRIDE)
