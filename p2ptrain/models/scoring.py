@@ -29,7 +29,8 @@ from p2ptrain.data.records.kinds import TYPED, BadRecordError
 from p2ptrain.data.shards.conversations import usable_tokens
 from p2ptrain.data.sources.reading_report import ReadingReport
 from p2ptrain.data.tokens.corpus import read_tokenizer
-from p2ptrain.data.tokens.documents import MARGIN_BYTES, passages
+from p2ptrain.data.tokens.documents import MARGIN_BYTES
+from p2ptrain.data.tokens.drawing import passages
 from p2ptrain.data.tokens.encoder import TextEncoder
 from p2ptrain.data.tokens.examples import IGNORED, Example, example_of
 from p2ptrain.data.tokens.template import ChatEncoder
@@ -148,7 +149,7 @@ def _whole(model: Model, source: Path, reader: Reader) -> Collection:
     reader = replace(
         reader, is_verbatim=True, suffixes=(), has_records=True, splits=False, fine_tunes=bool(model.chat)
     )
-    return collect(source, reader)
+    return collect(source, replace(reader, files="", is_earlier=False))
 
 
 def first_examples(model: Model, source: Path, reader: Reader, count: int) -> list[Example]:

@@ -2,7 +2,7 @@
 
 import ast
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import groupby
@@ -74,6 +74,7 @@ class Format:
             )
         self._field = _key(field)
         self._renamed = {own: usual for usual, own in pairs}
+        self.names_fields = bool(field) or not ROLES.keys() >= set(self._renamed.values())
         self.wanted = {self._field} if field else NAMES | self._renamed.keys()
 
     def record(self, raw: Any, place: str, account: ReadingReport) -> Record:
@@ -92,6 +93,13 @@ class Format:
         if reading.guessed:
             account.note("record", f"the only field, `{clean(reading.guessed)}`, is taken as the text", place)
         return record
+
+    def used(self, names: Collection[str]) -> tuple[str, ...]:
+        """Return the fields that may decide what a file's records are; none if it has no usual one."""
+        keys = self.wanted & set(map(_key, names))
+        may_talk = not keys <= set(DOCUMENTS) or self._renamed
+        keys |= {*NAMES, *MEDIA, *VERDICTS, "functions", "chattemplatekwargs"} if keys and may_talk else set()
+        return tuple(one for one in names if _key(one) in keys)
 
     def _talk(self, talk: Talk, place: str, account: ReadingReport) -> Record:
         """It is text, unless `fields` names the assistant. All others are then the user."""

@@ -40,7 +40,9 @@ SAMPLE_BYTES = 64 * KIB
 WORDS_MAX = 20_000
 HINT = "save it as UTF-8, or name its encoding as in `--set encoding=cp1251`"
 
-_SAVE = "save it as plain text or CSV, in UTF-8; if it is an archive, unpack it first"
+_SAVE = (
+    "save it as plain text or CSV in UTF-8, as with pandoc or pdftotext; if it is an archive, unpack it first"
+)
 _BINARY = "it is not plain text"
 _ONLY_LOOKS_LIKE_TEXT = {
     b"version https://git-lfs": ("it is only a pointer of Git LFS", "run `git lfs pull`"),
@@ -143,7 +145,7 @@ def unicode_of(file: Path, stream: IO[bytes]) -> str:
     decoder, unbroken = codecs.getincrementaldecoder("utf-8")(), 0
     try:
         for block in _blocks(stream):
-            decoder.decode(block)
+            decoder.decode(block[:1] if block.isascii() else block)  # only its start could be wrong
             unbroken = 0 if b"\n" in block or b"\r" in block else unbroken + len(block)
             if unbroken > RECORD_CHARS_MAX:  # it is JSON, or a record that its reader should refuse soon
                 return MIXED
