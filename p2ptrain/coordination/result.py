@@ -78,6 +78,7 @@ class Settled(Struct, frozen=True):
     is_alone: whether no other member's weights went into the result.
     chooser: the short name of the member that has chosen it.
     candidate: the weights, as they are offered to members that end later; None if they were not written.
+    visitors: the short names of those that it knew then, in a row. Later ones cannot change the result.
     """
 
     goal: bytes
@@ -88,6 +89,7 @@ class Settled(Struct, frozen=True):
     is_alone: bool = False
     chooser: bytes = b""
     candidate: Candidate | None = None
+    visitors: bytes = b""
 
 
 class Tested(Struct, frozen=True):

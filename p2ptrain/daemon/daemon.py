@@ -191,7 +191,6 @@ class Daemon:
             # Only the user can restart an attached loop.
             if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
                 self._background.start(self._restart_on_new_goal())
-                self._outcomes.write_result = self._restart
                 if self._manifest.learns_from_all:
                     self._background.start(self._restart_for_newcomer())
                 self._roles.start()

@@ -157,6 +157,11 @@ class Node(StrategyRunner):
         return self._ending.is_needed_again()
 
     @property
+    def must_write_result(self) -> bool:
+        """Whether it is about to write the file of its result, because others have come since its end."""
+        return self._ending.must_write_result
+
+    @property
     def ended_apart(self) -> list[PeerId]:
         """The members in reach that have used up their steps, as this one has, without meeting it."""
         return self._ending.ended_apart()

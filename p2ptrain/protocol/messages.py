@@ -91,6 +91,7 @@ class Move(Struct, frozen=True, array_like=True, gc=False):
 
 
 VERDICTS_MAX = 16
+REFUSED_MAX = 8
 
 
 def verdict_name(blob: BlobId) -> bytes:
@@ -149,7 +150,7 @@ class Candidate(Struct, frozen=True, array_like=True, gc=False):
 
 
 class End(Struct, frozen=True, array_like=True, gc=False):
-    """What a member says once it has stopped training; see `node/_ending`. Fields may only be appended.
+    """What a member says once it has stopped training; see `node/ending`. Fields may only be appended.
 
     goal: a digest of the goal for which it has ended.
     chooser: the member that it expects to choose the result, or that has chosen it. It is all zeros until
@@ -157,6 +158,8 @@ class End(Struct, frozen=True, array_like=True, gc=False):
     reason: why the run has ended.
     asks: the weights on which a chooser wants verdicts.
     result: set once it is settled. The author then holds these weights.
+    refused: the results of other members that it does not take in their place.
+    rollbacks: how often the swarm had gone back to a snapshot when it settled.
     """
 
     goal: ShortName
@@ -166,6 +169,8 @@ class End(Struct, frozen=True, array_like=True, gc=False):
     asks: Annotated[tuple[Piece, ...], Meta(max_length=ASKS_MAX)] = ()
     verdicts: Annotated[tuple[Verdict, ...], Meta(max_length=VERDICTS_MAX)] = ()
     result: Candidate | None = None
+    refused: Annotated[tuple[ShortName, ...], Meta(max_length=REFUSED_MAX)] = ()
+    rollbacks: Natural = 0
 
 
 class Report(Message, frozen=True):

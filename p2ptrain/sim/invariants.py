@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from p2ptrain.node.ending.contract import REOPENED
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import (
@@ -88,6 +89,8 @@ class InvariantChecker:
         if history is None or history.boot != host.boot:
             own_blobs = history.own_blobs if history else {}  # its best weights are still on its disk
             history = self._histories[host.peer] = HostHistory(boot=host.boot, own_blobs=own_blobs)
+        if history.finished and REOPENED in host.effects:
+            history.finished = False
         for effect in host.effects:
             if type(effect) in self._rules:
                 self._rules[type(effect)](host, history, effect)

@@ -58,9 +58,6 @@ def test_a_server_that_comes_after_the_end_gets_the_result():
         await until(lambda: outcome.read(swarm.founder.folder), "it does not end")
         ended = outcome.read(swarm.founder.folder)
         server = await swarm.enter(public, trains=False)
-        await until(lambda: not swarm.founder.up, "the founder does not restart")
-        assert swarm.founder.daemon.has_new_goal
-        swarm.founder.start()
         await until(lambda: kept_file(server), "the server lacks the weights")
         assert outcome.read(server.folder).score == ended.score
 

@@ -204,7 +204,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "solved": (
         "solved the head; members in it: {members}; on your held-out data: loss {loss}, accuracy {accuracy}",
     ),
-    "reopened": ("the members' summaries have changed: solving the head again",),
+    "reopened": ("the members' results or summaries have changed: looking at them again",),
     "called_over": ("{peer} cannot believe the work in the weights here: looking at its own",),
     "took_result": ("the result is the weights of {from}: loss {loss}",),
     "refused_result": ("refused the result of {peer}, which is clearly worse or could not be downloaded",),

@@ -7,7 +7,6 @@ POST /outcome    a `Word` -> another
 
 import asyncio
 import math
-from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
@@ -64,14 +63,9 @@ class Word(Struct, frozen=True, array_like=True):
 
 
 class OutcomeExchange:
-    """Sets `ProgressTracker.outcome`. Build it before listening.
-
-    Attributes:
-        write_result: restarts the daemon, whose node then writes a result that a new server needs.
-    """
+    """Sets `ProgressTracker.outcome`. Build it before listening."""
 
     def __init__(self, parts: Components, file: ResultFile, background: Background) -> None:
-        self.write_result: Callable[[], None] = lambda: None
         self._parts = parts
         self._node = parts.driver.node
         self._transport = parts.network.transport
@@ -82,7 +76,6 @@ class OutcomeExchange:
         self._own = OwnOutcome(parts, file)
         parts.progress.outcome = home_outcome.read(parts.folder)
         self._offers = Offers(self._rank, parts.progress.outcome)
-        self._had_server = False
         self._rollbacks = (-1, 0)
         self._occasion: object = None
         self._asked: dict[PeerId, tuple[Seconds, int]] = {}
@@ -94,13 +87,9 @@ class OutcomeExchange:
         self._transport.add_routes([web.post(PATH, self._serve)])
 
     async def run(self) -> None:
-        self._had_server = bool(self._node.bootstraps)
         while True:
             await asyncio.sleep(EVERY_S)
             await self._step()
-            if self._node.bootstraps and not self._had_server and self._own.lacks_file:
-                self._had_server = True
-                self.write_result()
 
     async def hand_over(self) -> None:
         """Give the servers a result that is new, before this daemon stops."""
@@ -162,7 +151,8 @@ class OutcomeExchange:
             home_outcome.store(parts.folder, outcome)
 
     def _replaces(self, own: Outcome, other: Outcome) -> bool:
-        return own.author == other.author and (own.score, own.caveats) != (other.score, other.caveats)
+        is_other = (own.blob, own.score, own.caveats) != (other.blob, other.score, other.caveats)
+        return own.author == other.author and is_other
 
     def _fits(self, outcome: Outcome | None) -> bool:
         manager = self._parts.network.manager

@@ -12,6 +12,7 @@ from p2ptrain.coordination.result import Best
 from p2ptrain.node.early_stopping import TOLERANCE
 from p2ptrain.node.ending.company import stands_on_history
 from p2ptrain.node.ending.record import falls_short
+from p2ptrain.node.ending.rivals import Rival
 from p2ptrain.node.ending.settling import Choice, SettlingEnding, Step
 from p2ptrain.node.ending.weight_evaluator import UNUSABLE
 from p2ptrain.protocol.effects import Effect
@@ -99,7 +100,7 @@ class BestEnding(SettlingEnding):
 
     def _choose(self) -> list[Effect]:
         """Settle on the lowest claim that is true and better than this member's weights, or else on those."""
-        for rival in self._rivals():
+        for rival in self._lower_claims():
             if (effects := self._weigh(rival)) is not None:
                 return effects
             assert rival.candidate is not None
@@ -110,7 +111,7 @@ class BestEnding(SettlingEnding):
                 return self._settle(rival)
         return self._settle(self._own)
 
-    def _rivals(self) -> list[Choice]:
+    def _lower_claims(self) -> list[Choice]:
         claims: dict[Ref, Choice] = {
             one.offer.blob: Choice(one.offer.blob, one, clean(end.reason, REASON_CHARS_MAX), peer)
             for peer, end in self._company.judges.items()
@@ -145,6 +146,21 @@ class BestEnding(SettlingEnding):
         if choice.author in self._company.named and choice.author in ctx.board.brief.trusted:
             return not is_spoilt(found, own, is_text=self._is_text)
         return not is_better(own, found, scales.differences[choice.ref], is_text=self._is_text)
+
+    # -- rival results ---------------------------------------------------------------------------------
+
+    def _gives_way(self, choice: Choice, rival: Rival) -> bool:
+        own, found, error = self._compared(choice)
+        if rival.overrules:
+            return not is_spoilt(found, own, is_text=self._is_text)
+        if rival.is_higher:
+            return not is_better(own, found, error, is_text=self._is_text)
+        return found.loss < own.loss - RIVAL_SHARE * abs(own.loss)
+
+    def _compared(self, choice: Choice) -> tuple[Figure, Figure, float]:
+        """Return the figures of the settled result and of a rival, and the error of their difference."""
+        figures = self._evaluator.figures
+        return figures[self._result_ref], figures[choice.ref], self._evaluator.differences[choice.ref]
 
 
 def _claimed_loss(choice: Choice) -> tuple[float, str]:

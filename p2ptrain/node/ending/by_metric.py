@@ -3,7 +3,10 @@
 The trainer keeps the best that it has evaluated in the slot `CHOSEN`.
 """
 
+import math
+
 from p2ptrain.coordination.decline import is_clearly_worse
+from p2ptrain.coordination.figures import Figure
 from p2ptrain.node.ending.best import BestEnding
 from p2ptrain.node.ending.last import work_in
 from p2ptrain.node.ending.settling import Choice, Step
@@ -53,7 +56,7 @@ class MetricEnding(BestEnding):
         return True
 
     def _choose(self) -> list[Effect]:
-        rivals = self._rivals()
+        rivals = self._lower_claims()
         for rival in rivals:
             if (effects := self._weigh(rival)) is not None:
                 return effects
@@ -66,3 +69,6 @@ class MetricEnding(BestEnding):
         if choice.author in self._company.named and choice.author in self._ctx.board.brief.trusted:
             return True
         return not is_clearly_worse(-self._merit(choice.ref), -self._merit(self._own.ref))
+
+    def _compared(self, choice: Choice) -> tuple[Figure, Figure, float]:
+        return Figure(-self._merit(self._result_ref)), Figure(-self._merit(choice.ref)), math.nan

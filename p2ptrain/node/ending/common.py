@@ -88,7 +88,7 @@ class CommonEnding(BestEnding):
         self._count_verdicts()
 
     def on_news(self) -> list[Effect]:
-        return self._verdicts.go_on()
+        return [*super().on_news(), *self._verdicts.go_on()]
 
     def _count_verdicts(self) -> None:
         """Collect what the members that are believed have measured for the best weights."""
@@ -356,16 +356,28 @@ class CommonEnding(BestEnding):
         if ctx.manifest.has_history and not (self._has_stopped or stands_on_history(ctx, author)):
             return True
         result = self._company.ended[author].result
-        names = [one.member for one in result.judgements] if result else []
+        return result is not None and self._could_be_own(result)
+
+    def _could_be_own(self, result: Candidate) -> bool:
+        names = [one.member for one in result.judgements]
         return name_of(self._ctx.me) in names or len(names) == JUDGES_MAX
 
-    def _rival_of(self, choice: Choice) -> Choice | None:
+    def _compared(self, choice: Choice) -> tuple[Figure, Figure, float]:
+        """Compare overall. A member whose figure only one result has counts against the other."""
+        ctx, figures = self._ctx, self._evaluator.figures
+        assert ctx.result.settled is not None
+        own = self._told(ctx.result.settled.candidate) | {ctx.me: figures[self._result_ref]}
+        found = self._told(choice.candidate) | {ctx.me: figures[choice.ref]}
+        fill = coordination_figures.filled
+        return self._mean_of(fill(own, found)), self._mean_of(fill(found, own)), math.nan
+
+    def _check_against(self, choice: Choice) -> Choice | None:
         """Return the deputy's weights, if enough members could outvote an untrusted chooser."""
         is_checked = len(self._company.judges) > 1 and choice.author not in self._ctx.board.brief.trusted
         return self._deputy(choice.author) if is_checked else None
 
     def _check(self, choice: Choice) -> Step:
-        if (deputy := self._rival_of(choice)) is None:
+        if (deputy := self._check_against(choice)) is None:
             return None
         if (effects := self._weigh(deputy)) is not None:
             return effects
@@ -374,7 +386,7 @@ class CommonEnding(BestEnding):
         return [] if is_open and self._company.may_wait(("objections", choice.ref)) else None
 
     def _accepts(self, choice: Choice) -> bool:
-        return not self._is_vetoed(choice, self._rival_of(choice))
+        return not self._is_vetoed(choice, self._check_against(choice))
 
     # -- the result ------------------------------------------------------------------------------------
 

@@ -121,6 +121,11 @@ class Ending(ABC):
         """Return the score on all members' held-out data, if their data differ."""
 
     @property
+    def must_write_result(self) -> bool:
+        """Whether its result is only in the checkpoint, and it is about to write a file for the others."""
+        return False
+
+    @property
     def goal(self) -> int:
         """The step at which it stops this member at the latest; 0 if the manifest says that."""
         return 0

@@ -11,16 +11,17 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.result import Best, Last, Settled, goal_digest
 from p2ptrain.node.ending.company import AGREEING_S, NOBODY, Company, name_of
-from p2ptrain.node.ending.contract import Parts
+from p2ptrain.node.ending.contract import REOPENED, Parts
 from p2ptrain.node.ending.last import LastEnding, work_in
 from p2ptrain.node.ending.lengthening import Lengthening
 from p2ptrain.node.ending.record import BestWeights, has_new_data
+from p2ptrain.node.ending.rivals import Rival, Rivals, visitors_of
 from p2ptrain.node.ending.weight_evaluator import TAG, UNUSABLE, WeightEvaluator
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Note, SendReport, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, TrainerReady
-from p2ptrain.protocol.messages import REASON_CHARS_MAX, Candidate, End, Offer, Piece, Report
-from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, clean, short
+from p2ptrain.protocol.messages import JUDGES_MAX, REASON_CHARS_MAX, Candidate, End, Offer, Piece, Report
+from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, clean, plural, short
 
 NEW_DATA_TAG = "node:new data"
 ADOPT_TAG = "node:result"
@@ -29,6 +30,14 @@ POLL_S: Seconds = 0.5
 
 REPEAT_S: Seconds = 10.0
 """Gossip does not reach every member directly, and only a message to a member shows that it has gone."""
+
+WATCH_S: Seconds = 3.0
+"""A finished member reads all reports at most this often."""
+
+APART = (
+    "{} in reach ended with other weights, and neither side can take the other's; "
+    "a higher goal lets all train on to one model"
+)
 
 Step = list[Effect] | None
 """What to do next, which may be to wait; None if nothing is missing."""
@@ -59,6 +68,9 @@ class SettlingEnding(LastEnding):
         self._best = BestWeights(parts.ctx)
         self._evaluator = WeightEvaluator(parts, self.go_on)
         self._lengthening = Lengthening(parts)
+        self._rivals = Rivals(parts.ctx, self._could_be_own)
+        self._watch_at: Seconds = 0.0
+        self._has_written_late = False
         self._measures_new_data = False
         self._requests.expect(NEW_DATA_TAG, self._on_new_data)
         self._requests.expect(ADOPT_TAG, lambda _: [])
@@ -74,6 +86,7 @@ class SettlingEnding(LastEnding):
         self._written: Piece | None = None
         self._must_write = self._is_one_of_many or self._is_for_server
         self._nominated: list[Choice] = []
+        self._rival: Rival | None = None
 
     @property
     def _is_one_of_many(self) -> bool:
@@ -193,7 +206,8 @@ class SettlingEnding(LastEnding):
         if settled is not None:
             if settled.candidate is None or not ctx.holds(settled.candidate.offer.blob):
                 return None
-            return End(settled.goal, settled.chooser, _printable(settled.reason), result=settled.candidate)
+            end = End(settled.goal, settled.chooser, _printable(settled.reason), result=settled.candidate)
+            return replace(end, refused=self._rivals.refused, rollbacks=settled.rollbacks)
         if not self.has_begun or ctx.paused:
             return None
         company = self._company
@@ -228,6 +242,20 @@ class SettlingEnding(LastEnding):
         run.lifetime.used_at = self._ctx.now
         return [*effects, *self._tell(), SetTimer(TAG, POLL_S)]
 
+    def on_news(self) -> list[Effect]:
+        """Go back to work if a finished member must write its result, or look at another."""
+        ctx, run = self._ctx, self._run
+        if run.state is not State.FINISHED or ctx.result.settled is None or ctx.now < self._watch_at:
+            return []
+        self._watch_at = ctx.now + WATCH_S
+        if self._is_one_of_many:
+            self._rivals.update()
+        if not self.must_write_result and (run.must_rest or self._rivals.due is None):
+            return [] if run.report is None or run.report.end == self._statement() else self._tell()
+        self.reason = "writing the result for the others" if self.must_write_result else "comparing results"
+        self._clear(self._finish)
+        return [REOPENED]
+
     def _tell(self) -> list[Effect]:
         """Report what is new, and repeat it now and then."""
         run, now = self._run, self._ctx.now
@@ -240,7 +268,9 @@ class SettlingEnding(LastEnding):
     def _next(self) -> list[Effect]:
         company = self._company
         if self._ctx.result.is_final:
-            return self._write_late() or self._finish_if_done()
+            if (effects := self._write_late() or self._look()) is not None:
+                return effects
+            return self._finish_if_done()
         is_nominating = not self._nominated
         if self._is_one_of_many:
             company.update(can_choose=self._run.trains and (is_nominating or bool(self._candidates)))
@@ -263,13 +293,21 @@ class SettlingEnding(LastEnding):
         self._must_write = False
         return self._evaluator.publish(OWN, then)
 
-    def _write_late(self) -> Step:
-        """Write settled weights that are only in the checkpoint, if a server has come since."""
+    @property
+    def must_write_result(self) -> bool:
         result = self._ctx.result
-        if result.settled is None or result.settled.candidate or not (result.last and self._is_for_server):
+        lacks_file = result.settled is not None and result.last is not None and not result.settled.candidate
+        is_wanted = self._is_for_server or self._is_one_of_many
+        return lacks_file and is_wanted and not (self._has_written_late or self._run.must_rest)
+
+    def _write_late(self) -> Step:
+        """Write settled weights that are only in the checkpoint, if others have come since. It tries once."""
+        result = self._ctx.result
+        if result.settled is None or not self.must_write_result:
             return None
         if effects := self._write_last() or self._evaluator.evaluate(self._last_ref):
             return effects
+        self._has_written_late = True
         self._change(settled=replace(result.settled, candidate=self._last.candidate))
         return None
 
@@ -308,11 +346,39 @@ class SettlingEnding(LastEnding):
         sources = [] if is_here else self._company.sources(piece.blob, choice.author)
         return self._evaluator.weigh(piece, sources, self._beside)
 
+    def _look(self) -> Step:
+        """Take a step towards a decision on a rival result. The settled one holds until then."""
+        evaluator, own = self._evaluator, self._result_ref
+        if self._run.must_rest or not self._is_one_of_many:
+            return None
+        if self._rival is None:
+            self._rivals.update()
+            self._rival = self._rivals.due
+        if (rival := self._rival) is None:
+            return None
+        piece, reason = piece_of(rival.result), clean(rival.end.reason, REASON_CHARS_MAX)
+        if effects := evaluator.evaluate(own) or evaluator.evaluate(self._last_ref):
+            return effects
+        beside = own if evaluator.figures[own] != UNUSABLE else None
+        if (effects := evaluator.weigh(piece, rival.holders[:JUDGES_MAX], beside)) is not None:
+            return effects
+        self._rival = None
+        self._rivals.on_looked()
+        if evaluator.is_lost(piece) or (beside is None and own != OWN):  # the next look tries again
+            evaluator.forget(piece)
+            return None
+        choice = Choice(piece.blob, rival.result, reason, rival.holders[0])
+        if evaluator.figures[choice.ref] != UNUSABLE and (beside is None or self._gives_way(choice, rival)):
+            return self._settle(choice, rival.end.chooser)
+        self._rivals.refuse(rival)
+        return [Note("refused_result", {"peer": short(choice.author)})]
+
     def _settle(self, choice: Choice, chooser: bytes = b"") -> list[Effect]:
         """Record the result. From here on, it survives a power cut."""
         ctx = self._ctx
         is_own = choice.author == ctx.me
         self._finish = Finish(choice.reason, self._finish.alone and is_own)
+        before = ctx.result.settled
         settled = Settled(
             goal=self._goal,
             step=self._run.step,
@@ -322,8 +388,11 @@ class SettlingEnding(LastEnding):
             is_alone=self._finish.alone,
             chooser=chooser or name_of(ctx.me),
             candidate=choice.candidate,
+            visitors=before.visitors if before else visitors_of(ctx),
         )
-        self._change(settled=settled, is_final=True, may_be_outdated=False)
+        self._change(settled=settled, is_final=True, may_be_outdated=False, test=None, tested=None)
+        self._tested = None
+        self._rivals.clear()
         self._record(choice)
         self._pin()
         is_new = not is_own and choice.ref not in [one.ref for one in self._nominated]
@@ -337,8 +406,8 @@ class SettlingEnding(LastEnding):
         return Note(event, {"from": short(source), "loss": loss, "step": self._run.step})
 
     def _record(self, choice: Choice) -> None:
-        """Write the chosen weights into the record."""
-        if choice.is_last:
+        """Write the chosen weights into the record. Only its own last weights are a history's snapshot."""
+        if choice.is_last and (choice.ref == self._last_ref or not self._ctx.manifest.ends_with_snapshot):
             self._change(last=Last(self._run.step, work_in(self._ctx, self._run.step)), later_loss=None)
         else:
             self._keep(choice)
@@ -388,9 +457,13 @@ class SettlingEnding(LastEnding):
         if not self.has_begun or self._run.state is not State.TRAINING:
             return ""
         if self._ctx.result.is_final:
-            return "waiting until the others have the result"
+            return "comparing results" if self._rival else "waiting until the others have the result"
         chooser = self._company.chooser
         return "choosing the result" if chooser == self._ctx.me else f"{short(chooser)} chooses the result"
+
+    def warnings(self) -> list[str]:
+        apart = self._rivals.apart if self._run.state is State.FINISHED else 0
+        return [*super().warnings(), *([APART.format(plural(apart, "member"))] if apart else [])]
 
     # -- which weights are better ----------------------------------------------------------------------
 
@@ -422,6 +495,14 @@ class SettlingEnding(LastEnding):
     @abstractmethod
     def _accepts(self, choice: Choice) -> bool:
         """Return whether to end with another member's result, which has been evaluated here."""
+
+    def _could_be_own(self, result: Candidate) -> bool:
+        """Return whether a rival result could replace this member's, whatever its score."""
+        return True
+
+    @abstractmethod
+    def _gives_way(self, choice: Choice, rival: Rival) -> bool:
+        """Return whether a rival replaces the settled result. Both have been evaluated here."""
 
 
 def _printable(reason: str) -> str:

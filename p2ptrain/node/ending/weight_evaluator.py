@@ -72,6 +72,11 @@ class WeightEvaluator:
     def is_lost(self, piece: Piece) -> bool:
         return self._failures[piece.blob] >= DOWNLOADS_MAX
 
+    def forget(self, piece: Piece) -> None:
+        """Allow new attempts at a download that was given up."""
+        self._failures.pop(piece.blob, None)
+        self.figures.pop(piece.blob, None)
+
     def download(self, piece: Piece, sources: list[PeerId]) -> list[Effect]:
         """Make an attempt at a download."""
 

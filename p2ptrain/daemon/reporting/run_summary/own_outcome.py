@@ -28,13 +28,6 @@ class OwnOutcome:
         self._manifest = self._node.setup.manifest
         self._seen: object = None
 
-    @property
-    def lacks_file(self) -> bool:
-        """Whether the result is only in the checkpoint, as it is for a member that knew of no other."""
-        manifest = self._manifest
-        is_wanted = manifest.has_common_model and not manifest.ends_with_snapshot
-        return is_wanted and self.latest is not None and not self.latest.blob
-
     async def update(self) -> Outcome | None:
         result = self._file.stored.result
         if not (result.is_final and result.test):
