@@ -38,6 +38,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     blob, size_bytes: the file of the weights; empty if they are the last snapshot, or not for others.
     is_kept: whether a server has all that an export needs.
     last_slot: the newest member when a server took this word. Those after it have no say.
+    weights: the hash of the values that have this score; empty if the author's trainer never has them all.
     """
 
     stage: Stage
@@ -55,6 +56,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     size_bytes: Count = 0
     is_kept: bool = False
     last_slot: Count = 0
+    weights: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
 
 
 class Overview(Struct, frozen=True, kw_only=True):

@@ -93,11 +93,15 @@ class Settled(Struct, frozen=True):
 
 
 class Tested(Struct, frozen=True):
-    """What else the test of the result has found: the loss's standard error, and the task's own metrics."""
+    """What else the test of the result has found: the loss's standard error, and the task's own metrics.
+
+    weights: the hash of the values that were tested; see `Evaluated`.
+    """
 
     error: float
     examples: int
     metrics: dict[str, float] = {}
+    weights: str = ""
 
 
 class Result(Struct, frozen=True):
@@ -141,6 +145,11 @@ class Result(Struct, frozen=True):
         if self.is_final and self.last is None:
             return self.offer
         return self.settled.candidate.offer if self.settled and self.settled.candidate else None
+
+    @property
+    def tested_weights(self) -> str | None:
+        """The hash of the weights that `test` is of. None without a test, and empty if that has no hash."""
+        return None if self.test is None else self.tested.weights if self.tested else ""
 
     @property
     def work(self) -> int:

@@ -4,7 +4,7 @@
     fetched/offered     what the daemon has downloaded into that folder
     fetched/accepted    the same, once a command has evaluated those weights
 
-Fetched weights are the result until this member has caught up by itself.
+Fetched weights are the result until this member has caught up by itself, or has ended anew.
 """
 
 import logging
@@ -16,11 +16,11 @@ import msgspec
 from msgspec import Meta, Struct
 
 from p2ptrain.control.result import ResultView
-from p2ptrain.coordination.result import Last, Result
+from p2ptrain.coordination.result import Last, Result, goal_digest
 from p2ptrain.home import history, snapshots
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.protocol.messages import Natural, Piece
+from p2ptrain.protocol.messages import TAG_BYTES, Natural, Piece
 from p2ptrain.system import durable, portable
 
 logger = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class Standing(Struct, frozen=True, array_like=True):
     work: Natural = 0
 
     def is_ahead_of(self, other: Standing) -> bool:
-        """Return whether this member's model should replace the other's. A final one is never replaced."""
+        """Return whether this member has come further than the other. None is ahead of a final one."""
         if self.rollbacks != other.rollbacks:
             return self.rollbacks > other.rollbacks
         return not other.is_final and (self.is_final or self.work > other.work)
@@ -59,12 +59,22 @@ class Held(Struct, frozen=True, array_like=True):
     """The model that a member holds, as it tells others. Fields may only be appended.
 
     parts: one file of whole weights, or the fragments of a snapshot. There are none while it writes those.
+    goal: a digest of the goal that it knows. Its standing is final only for that one.
+    weights: the hash of a final model's values, once that is tested.
     """
 
     stage: Natural
     standing: Standing
     parts: Annotated[tuple[Piece, ...], Meta(max_length=PARTS_MAX)]
     is_snapshot: bool = False
+    goal: Annotated[bytes, Meta(max_length=TAG_BYTES)] = b""
+    weights: Annotated[str, Meta(max_length=64)] = ""
+
+    def differs_from(self, other: Held) -> bool:
+        """Return whether these are known to be other weights. A snapshot may hold the same as a file."""
+        if self.weights and other.weights:
+            return self.weights != other.weights
+        return self.is_snapshot == other.is_snapshot and self.parts != other.parts
 
 
 class Fetched(Struct, frozen=True):
@@ -72,6 +82,7 @@ class Fetched(Struct, frozen=True):
 
     goal: the swarm's goal at the Unix `time` of the download.
     loss, accuracy: on this member's validation data, once they are accepted.
+    instead_of: the file of this member's own final result, if it had one then.
     """
 
     held: Held
@@ -80,6 +91,7 @@ class Fetched(Struct, frozen=True):
     goal: str
     loss: float | None = None
     accuracy: float | None = None
+    instead_of: str = ""
 
 
 def _file(folder: SwarmFolder) -> Path:
@@ -126,7 +138,10 @@ def goal_of(folder: SwarmFolder) -> str:
 
 def standing(folder: SwarmFolder, result: Result, work: int = 0) -> Standing:
     """Return how far this member has come. `work` is that of its present weights, if it is known."""
-    return Standing(snapshots.read(folder).count, result.is_final, max(work, result.work))
+    is_lengthened = result.settled is not None and result.settled.goal != goal_digest(folder.manifest())
+    return Standing(
+        snapshots.read(folder).count, result.is_final and not is_lengthened, max(work, result.work)
+    )
 
 
 def offered(folder: SwarmFolder) -> Fetched | None:
@@ -155,14 +170,18 @@ def _prune(folder: SwarmFolder, kept: Fetched | None) -> None:
 
 
 def accepted(folder: SwarmFolder, result: Result, work: int = 0) -> Fetched | None:
-    """Return the fetched weights, if they are still ahead of this member's own."""
+    """Return the fetched weights, if they still replace this member's own. A new goal reopens them."""
     fetched = _read(downloads(folder) / "accepted", Fetched)
     if fetched is None:
         return None
-    theirs = fetched.held.standing
-    if fetched.goal != goal_of(folder):  # the run has been lengthened
-        theirs = msgspec.structs.replace(theirs, is_final=False)
-    return fetched if theirs.is_ahead_of(standing(folder, result, work)) else None
+    held, own, replace = fetched.held, standing(folder, result, work), msgspec.structs.replace
+    if fetched.goal != goal_of(folder) or held.goal not in (b"", goal_digest(folder.manifest())):
+        held = replace(held, standing=replace(held.standing, is_final=False))
+    settled = result.settled_offer
+    is_rival = (
+        settled is not None and settled.blob == fetched.instead_of and not own.is_ahead_of(held.standing)
+    )
+    return replace(fetched, held=held) if is_rival or held.standing.is_ahead_of(own) else None
 
 
 def view_of(stored: Stored | Fetched) -> ResultView | None:

@@ -182,6 +182,7 @@ class Evaluated(Input, frozen=True):
     seconds: how long the evaluation interrupted training.
     answers: the share of chats' answers that are right word for word; empty for other data.
     metrics: the task's own, by name; empty if it has none.
+    weights: after a whole test, the hash of the last ref's values. Empty if the trainer never has them all.
     """
 
     tag: str
@@ -194,6 +195,7 @@ class Evaluated(Input, frozen=True):
     differences: tuple[float, ...] = ()
     answers: tuple[float, ...] = ()
     metrics: tuple[dict[str, float], ...] = ()
+    weights: str = ""
 
     def believable(self) -> Evaluated:
         """Replace values that peers would reject: losses with inf, and accuracies with NaN."""

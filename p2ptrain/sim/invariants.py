@@ -89,8 +89,8 @@ class InvariantChecker:
         if history is None or history.boot != host.boot:
             own_blobs = history.own_blobs if history else {}  # its best weights are still on its disk
             history = self._histories[host.peer] = HostHistory(boot=host.boot, own_blobs=own_blobs)
-        if history.finished and REOPENED in host.effects:
-            history.finished = False
+        if history.finished and REOPENED in host.effects:  # it may take a result that is not its best
+            history.finished, history.best_offer = False, math.inf
         for effect in host.effects:
             if type(effect) in self._rules:
                 self._rules[type(effect)](host, history, effect)

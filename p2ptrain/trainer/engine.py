@@ -36,6 +36,7 @@ from p2ptrain.protocol.types import (
     Slot,
     is_blob,
 )
+from p2ptrain.trainer import last_test
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
@@ -446,13 +447,19 @@ class Engine:
         examples: Selection = getattr(self._splits, effect.split.value)
         examples, started = examples.first(effect.examples_max), self._clock()
 
-        scorer = self._scorer if effect.split is effects.Split.TEST and not effect.examples_max else None
+        is_test = effect.split is effects.Split.TEST and not effect.examples_max
+        scorer, weights = self._scorer if is_test else None, ""
 
         def score() -> Score:
+            nonlocal weights
             self._randomness.reseed(derive_seed("evaluate", self._seed))
             found = self._evaluator.score(examples)
+            if (
+                is_test and type(self._trainer.vector) is vector_ops.Vector
+            ):  # the others keep values elsewhere
+                weights = last_test.hash_of(self._trainer.vector)
             if scorer is not None:
-                scorer.score(found)
+                scorer.score(found, weights)
             return found
 
         with self._randomness.borrowed():
@@ -474,7 +481,9 @@ class Engine:
         answers = tuple(score.answers for score in scores if not math.isnan(score.answers))
         figures = losses, errors, accuracies, tuple(distances)
         metrics = tuple(dict(score.metrics) for score in scores) if any(one.metrics for one in scores) else ()
-        return inputs.Evaluated(effect.tag, *figures, len(examples), seconds, differences, answers, metrics)
+        return inputs.Evaluated(
+            effect.tag, *figures, len(examples), seconds, differences, answers, metrics, weights
+        )
 
     def _keep_if_best(self, refs: tuple[Ref, ...], scores: list[Score]) -> None:
         """A peer's weights count only once this member has taken them."""

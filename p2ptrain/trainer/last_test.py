@@ -74,6 +74,14 @@ def data_key(task: Task, cfg: Any, setup: Setup) -> str:
     return _digest([(name, one.shape, one.dtype) for name, one in packed.items()], packed.values())
 
 
+def hash_of(vector: Vector) -> str:
+    """Name weights by their values, whichever file, snapshot or checkpoint they have come from.
+
+    Every stored score carries this hash. Members compare it, so it must not depend on the release.
+    """
+    return _hashed(b"", [vector.flat])
+
+
 def weights_key(fingerprint: str, net: nn.Module, vector: Vector) -> str:
     """The fingerprint names a built-in model's frozen base, but does not say whether it is quantised."""
     kinds = sorted({type(one).__name__ for one in vector.frozen.values()})
@@ -83,7 +91,11 @@ def weights_key(fingerprint: str, net: nn.Module, vector: Vector) -> str:
 
 def _digest(facts: object, tensors: Iterable[Tensor] = ()) -> str:
     """Another release may divide the data or score it otherwise."""
-    digest = hashlib.sha256(ascii((__version__, facts)).encode())
+    return _hashed(ascii((__version__, facts)).encode(), tensors)
+
+
+def _hashed(head: bytes, tensors: Iterable[Tensor]) -> str:
+    digest = hashlib.sha256(head)
     for tensor in tensors:
         for part in torch.split(plain.bytes_of(tensor), HASHED_AT_ONCE):
             digest.update(part.cpu().numpy().data)

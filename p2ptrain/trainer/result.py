@@ -136,6 +136,10 @@ class TrainedModel:
             return WITHOUT_FROZEN
         return note_on(self.net.state_dict())
 
+    def weights_hash(self) -> str:
+        """Return the hash that the scores of the loaded weights carry."""
+        return last_test.hash_of(self.vector)
+
     def as_start(self) -> Plain:
         """Return the `state_dict` for the next experiment. A large frozen base has only its checksums."""
         first, changed = self.vector.extras.first, plain.by_name(self.vector.extras.changed())
@@ -216,7 +220,7 @@ class TrainedModel:
             if stored.is_of(data, self.fingerprint, self.net, self.vector):
                 if not ((predicted := scoring.predicted_by(self.cfg)) and predicted.inputs):
                     return stored.found
-                if card := scorecard_file.read(folder, stored.found.loss):
+                if card := scorecard_file.read(folder, self.weights_hash()):
                     return stored.found.with_card(card)
         return self.measure(is_brief=True)
 

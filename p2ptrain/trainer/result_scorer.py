@@ -31,17 +31,18 @@ class ResultScorer:
         self._trainer = trainer
         self._splits = splits
         self._scored: tuple[Scorecard, Answers] | None = None
+        self._weights = ""
         self._trained_alone: Answers | None = None
 
-    def score(self, found: Score) -> None:
-        """Score the weights that are in the model now, for which this was found."""
-        self._scored = None
+    def score(self, found: Score, weights: str) -> None:
+        """Score the weights that are in the model now, which have this hash, and for which this was found."""
+        self._scored, self._weights = None, weights
         test, loss = self._splits.test, found.loss
         if math.isfinite(loss) and scoring.predicted_by(self._cfg):
             self._write(*scoring.scored(self._trainer.net, self._task, self._cfg, test, loss))
         elif math.isfinite(loss) and math.isfinite(found.answers):
             card = Scorecard(loss, len(test), answers=found.answers)
-            scorecard_file.write(Path(self._setup.checkpoint_folder), card)
+            scorecard_file.write(Path(self._setup.checkpoint_folder), card, weights)
 
     def compare(self, solved_alone: Callable[[], nn.Module] | None) -> None:
         """Add what this member's files alone give: a head from its own summary, or a table's own network."""
@@ -68,4 +69,4 @@ class ResultScorer:
 
     def _write(self, card: Scorecard, answers: Answers) -> None:
         self._scored = card, answers
-        scorecard_file.write(Path(self._setup.checkpoint_folder), card)
+        scorecard_file.write(Path(self._setup.checkpoint_folder), card, self._weights)

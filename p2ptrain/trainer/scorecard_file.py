@@ -4,6 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from msgspec import Struct
 
 from p2ptrain.protocol.scorecard import Scorecard
 from p2ptrain.system import durable, portable
@@ -11,17 +12,24 @@ from p2ptrain.system import durable, portable
 FILE = "scorecard.json"
 
 
-def read(folder: Path, test_loss: float | None) -> Scorecard | None:
-    """Return the scorecard, if it is of the weights that have this loss on the test data."""
-    if test_loss is None:
+class _Owner(Struct, frozen=True):
+    """The one key that the file has besides the card's. A card without it goes with a test without one."""
+
+    weights: str = ""
+
+
+def read(folder: Path, weights: str | None) -> Scorecard | None:
+    """Return the scorecard, if it is of the weights with this hash. None stands for untested weights."""
+    if weights is None:
         return None
     try:
-        card = msgspec.json.decode(portable.retry_while_locked((folder / FILE).read_bytes), type=Scorecard)
+        data = portable.retry_while_locked((folder / FILE).read_bytes)
+        is_theirs = msgspec.json.decode(data, type=_Owner).weights == weights
+        return msgspec.json.decode(data, type=Scorecard) if is_theirs else None
     except OSError, ValueError:
         return None
-    return card if card.loss == test_loss else None
 
 
-def write(folder: Path, card: Scorecard) -> None:
+def write(folder: Path, card: Scorecard, weights: str) -> None:
     with suppress(OSError):  # the resource policy reports a full disk
-        durable.write(folder / FILE, msgspec.json.encode(card))
+        durable.write(folder / FILE, msgspec.json.encode(msgspec.to_builtins(card) | {"weights": weights}))

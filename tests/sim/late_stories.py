@@ -1,7 +1,7 @@
 """Members sleep, or lose their line, in the last 5 % of a run. Once they meet again, all have one result.
 
-The model is a toy, so that a seed is cheap. `python -m tests.sim.late_stories FIRST LAST [STRATEGY ...]` tells
-the stories of more seeds, under every strategy unless some are named.
+The model is a toy, so that a seed is cheap. `python -m tests.sim.late_stories FIRST LAST [STRATEGY ...]`
+tells the stories of more seeds, under every strategy unless some are named.
 """
 
 import sys

@@ -2,9 +2,11 @@
 
 from statistics import fmean
 
+import msgspec
 import pytest
 import torch
 
+from p2ptrain.coordination.result import Result
 from p2ptrain.display import scorecard
 from p2ptrain.protocol.scorecard import Gain, Scorecard
 from p2ptrain.trainer import scorecard_file, scoring
@@ -70,11 +72,19 @@ def test_joining_has_helped_only_if_the_gain_is_beyond_chance(together, verdict)
 
 
 def test_a_scorecard_of_other_weights_or_a_damaged_one_is_not_shown(tmp_path):
-    scorecard_file.write(tmp_path, card := Scorecard(0.25, 10))
-    assert scorecard_file.read(tmp_path, 0.25) == card
-    assert scorecard_file.read(tmp_path, 0.26) is None
+    scorecard_file.write(tmp_path, card := Scorecard(0.25, 10), "a1")
+    assert scorecard_file.read(tmp_path, "a1") == card
+    assert [scorecard_file.read(tmp_path, other) for other in ("b2", "", None)] == [None] * 3
     (tmp_path / scorecard_file.FILE).write_text('{"loss": 0.25')
-    assert scorecard_file.read(tmp_path, 0.25) is None
+    assert scorecard_file.read(tmp_path, "a1") is None
+
+
+def test_a_scorecard_without_a_hash_goes_only_with_a_test_without_one(tmp_path):
+    (tmp_path / scorecard_file.FILE).write_text('{"loss": 0.25, "examples": 10}')
+    stored = Result.decode(msgspec.msgpack.encode({"test": [0.25], "tested": {"error": 0.1, "examples": 10}}))
+    assert scorecard_file.read(tmp_path, stored.tested_weights) == Scorecard(0.25, 10)
+    assert scorecard_file.read(tmp_path, "a1") is None
+    assert scorecard_file.read(tmp_path, Result().tested_weights) is None
 
 
 def test_a_classes_name_cannot_drive_the_terminal():

@@ -168,7 +168,8 @@ def evaluate(
     lines = [*map(_described, [metrics, *others]), *map(by_source.described, metrics.get("sources", ()))]
     lines += filter(None, [scores.own_metrics(metrics.get("metrics", {}))])
     if card := metrics.get("scorecard"):
-        card = card if data or task or weights or personal else _with_gain(find_swarm(home, swarm), card)
+        if not (data or task or weights or personal):
+            card = _with_gain(find_swarm(home, swarm), card, result.weights_hash())
         metrics["scorecard"] = card
         lines += _card_lines(card)
     if metrics.get("answers") is not None and not (data or task or weights):
@@ -188,14 +189,15 @@ def _check_personal(home: Home, swarm: str | None, other_model: object) -> None:
     check_possible(find_swarm(home, swarm))
 
 
-def _with_gain(folder: SwarmFolder, card: Scorecard) -> Scorecard:
-    """Add what the trainer has found out about joining, if that is of these weights and examples."""
-    stored = home_result.read(folder)
-    tested = stored.result.test if stored else None
-    if tested is None or not math.isclose(tested.loss, card.loss, rel_tol=SAME_LOSS):
+def _with_gain(folder: SwarmFolder, card: Scorecard, weights: str) -> Scorecard:
+    """Add what the trainer has found out about joining, if that is of these weights and examples.
+
+    The loss tells whether the member's files have changed since, and stands in for a card's missing hash.
+    """
+    found = scorecard_file.read(folder.checkpoint, weights) or scorecard_file.read(folder.checkpoint, "")
+    if found is None or not math.isclose(found.loss, card.loss, rel_tol=SAME_LOSS):
         return card
-    found = scorecard_file.read(folder.checkpoint, tested.loss)
-    return replace(card, gain=found.gain) if found else card
+    return replace(card, gain=found.gain)
 
 
 def _card_lines(card: Scorecard) -> list[str]:

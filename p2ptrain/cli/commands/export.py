@@ -94,8 +94,8 @@ def export(
 ) -> None:
     """Export SWARM's model as safetensors, with a JSON model card.
 
-    It has the last weights, or the best of the run if those are clearly better. If this computer may be
-    behind, the model is fetched from the server or a member. SWARM may be a link or an invite: this computer
+    It has the last weights, or the best of the run if those are clearly better. If the server or a
+    member has a newer model, that is fetched. SWARM may be a link or an invite: this computer
     then joins without training.
     """
     use_data(data)
@@ -123,9 +123,12 @@ def export(
     else:
         check_weights(outputs(), path, has_card=not manifest.is_attached)
 
-    def write(form: str, result: TrainedModel | LoopResult, measured: Evaluation | None) -> str:
+    def write(
+        form: str, result: TrainedModel | LoopResult, measured: Evaluation | None, *, is_swarms: bool = False
+    ) -> str:
         with waiting("writing the model"):
-            card = replace(Card.of(home, folder, measured, licence, about), history=history)
+            card = Card.of(home, folder, measured, licence, about)
+            card = replace(card, history=history, is_swarms_result=is_swarms)
             note, files = write_folder(outputs(), result, card, form, path)
         if form.startswith("gguf"):
             say(f"to run it, in {path}: {LOADING[form]}")
@@ -156,15 +159,17 @@ def export(
     say(f"exporting {history['weights']}")
     reason = ""
     is_visit = not (last or snapshot) and is_visitor(folder)
-    measured = swarms_test(folder) if is_visit else None
-    if is_swarms := measured is not None:
+    weights = result.weights_hash()
+    swarms = swarms_test(folder, weights)
+    measured = swarms if is_visit else None
+    if is_borrowed := measured is not None:
         say("the score is the swarm's, and was not measured here")
     else:
         try:
             with waiting("evaluating on the test data"):
                 measured = result.tested()
         except P2PTrainError as error:
-            if last or snapshot or (measured := recorded_test(folder)) is None:
+            if last or snapshot or (measured := recorded_test(folder, weights)) is None:
                 reason = error.message
                 say(f"the weights could not be evaluated: {reason}")
         if measured is not None:
@@ -172,10 +177,11 @@ def export(
     if personal is not False and not is_visit and (words := learn_held_out(folder, result)):
         say(f"it is a model {words}")
         history["weights"] += f", {words}"
+        swarms = None
     extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
     samples = None if snapshot else samples_at(folder, result.step or 0)
     if form:
-        write(form, result, None if is_swarms else measured)  # the card has the swarm's score anyway
+        write(form, result, None if is_borrowed else measured, is_swarms=swarms is not None)
     else:
         say(
             save_with_card(

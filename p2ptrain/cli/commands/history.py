@@ -49,17 +49,17 @@ def history(
         )
     else:
         click.echo(format_history(points))
+        stored = result.read(folder)
         if points and points[-1].test_loss is not None:
             last = points[-1]
             data = "the script's held-out data" if folder.manifest().is_attached else "test data"
-            stored = result.read(folder)
             own = scores.own_metrics(stored.result.tested.metrics) if stored and stored.result.tested else ""
             accuracy = "" if own and last.test_accuracy is None else percent(last.test_accuracy)
             figures = ", ".join(filter(None, (f"loss {number(last.test_loss)}", accuracy, own)))
             click.echo(f"result: {figures} on {data}")
         if points and (metrics := scores.metrics_in(points[-1])):
             click.echo(f"on held-out data: {scores.own_metrics(metrics)}")
-        card = scorecard_file.read(folder.checkpoint, points[-1].test_loss if points else None)
+        card = scorecard_file.read(folder.checkpoint, stored.result.tested_weights if stored else None)
         for caveat in data_record.caveats(folder.checkpoint, card):
             warn(caveat)
         say("LOSS and ACCURACY are on held-out data, shown when new; ↑, ↓ and ROUNDS reset at each start")

@@ -147,7 +147,7 @@ class ProgressTracker:
     def caveats(self) -> tuple[str, ...]:
         """The kinds of the caveats on this member's scores."""
         folder = self._file.with_name("checkpoint")
-        card = scorecard_file.read(folder, self._node.view(loop_time(), with_peers=False).test_loss)
+        card = scorecard_file.read(folder, self._node.context.result.tested_weights)
         return kinds_of(data_record.caveats(folder, card))
 
     def overview(self, progress: Progress | None = None) -> Overview:

@@ -104,7 +104,7 @@ class StatusReporter:
         warnings += (parts.shards.warning, parts.trainer.data_warning, *parts.trainer.slowed)
         warnings += tuple(self.summaries.warnings() if self.summaries else ())
         warnings = (*(f"{one.seen}; {one.repair}" for one in self.troubles()), *warnings)
-        card = scorecard_file.read(parts.folder.checkpoint, node.test_loss)
+        card = scorecard_file.read(parts.folder.checkpoint, parts.driver.node.context.result.tested_weights)
         return Status(
             schema=SCHEMA,
             version=__version__,

@@ -8,6 +8,7 @@ POST /outcome    a `Word` -> another
 import asyncio
 import math
 from contextlib import suppress
+from operator import attrgetter
 
 import msgspec
 from aiohttp import web
@@ -151,8 +152,8 @@ class OutcomeExchange:
             home_outcome.store(parts.folder, outcome)
 
     def _replaces(self, own: Outcome, other: Outcome) -> bool:
-        is_other = (own.blob, own.score, own.caveats) != (other.blob, other.score, other.caveats)
-        return own.author == other.author and is_other
+        found = attrgetter("blob", "weights", "score", "caveats")
+        return own.author == other.author and found(own) != found(other)
 
     def _fits(self, outcome: Outcome | None) -> bool:
         manager = self._parts.network.manager

@@ -1,5 +1,7 @@
 """Tells members which model this one holds, and fetches the model of one that is ahead.
 
+A trusted member's final model also replaces another final one, as it does between running members.
+
 GET /result    -> a `Held` as msgpack; its parts are served like any blob
 
 It needs no trainer, so it also works during a pause. The command that asked for the weights evaluates them.
@@ -14,6 +16,7 @@ from aiohttp import web
 
 from p2ptrain.control.result import FetchState
 from p2ptrain.coordination.board import SNAPSHOT_WANTED
+from p2ptrain.coordination.result import goal_digest
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.daemon.training.outcome_exchange import OutcomeExchange
@@ -84,7 +87,7 @@ class ResultExchange:
 
     async def _serve(self, request: web.Request) -> web.Response:
         throttle(self._rates, request)
-        if (held := self._held()) is None:
+        if (held := self._agreed() or self._held()) is None:
             raise web.HTTPNotFound
         return reply_with(held)
 
@@ -92,11 +95,10 @@ class ResultExchange:
         return home_result.standing(self._parts.folder, self._file.stored.result, self._node.work)
 
     def _held(self) -> Held | None:
+        """Return the model of this member's own run."""
         context = self._node.context
         result = self._file.stored.result
-        if agreed := self._agreed():
-            return agreed
-        own = self._standing()
+        own, goal = self._standing(), goal_digest(context.manifest)
         offer = context.held(result.settled_offer) or context.held(result.offer)
         if context.manifest.has_history and result.kept is None:
             self._parts.driver.feed(inputs.TimerFired(STRATEGY_TIMER + SNAPSHOT_WANTED))
@@ -105,8 +107,13 @@ class ResultExchange:
                 offer is None or result.best is None or newest.steps >= result.best.work
             ):
                 standing = Standing(own.rollbacks, own.is_final or newest.is_final, newest.steps)
-                return Held(self._stage, standing, newest.parts, is_snapshot=True)
-        return None if offer is None else Held(self._stage, own, (_piece(offer),))
+                return Held(self._stage, standing, newest.parts, True, goal)
+        if self._node.must_write_result:
+            return Held(self._stage, own, (), goal=goal)
+        if offer is None:
+            return None
+        weights = result.tested_weights if offer == result.settled_offer else None
+        return Held(self._stage, own, (_piece(offer),), False, goal, weights or "")
 
     def _agreed(self) -> Held | None:
         """Return the weights of the swarm's outcome, if their file is here."""
@@ -114,7 +121,8 @@ class ResultExchange:
         if outcome is None or not (outcome.blob and home_result.holds(self._parts.folder, outcome.blob)):
             return None
         piece = Piece(BlobId(Ref(outcome.blob)), outcome.size_bytes)
-        return Held(self._stage, Standing(outcome.rollbacks, True, outcome.work), (piece,))
+        standing = Standing(outcome.rollbacks, True, outcome.work)
+        return Held(self._stage, standing, (piece,), False, bytes.fromhex(outcome.goal), outcome.weights)
 
     # -- fetching --------------------------------------------------------------------------------------
 
@@ -147,20 +155,39 @@ class ResultExchange:
             sources = sorted(self._transport.connected, key=lambda peer: peer not in answers)
             await self._parts.network.keeper.files.fetch(self._parts.driver, sources, bytes_max)
             await self._parts.credit.refresh()  # for the model's card
-        own = self._standing()
-        earlier = home_result.accepted(self._parts.folder, self._file.stored.result, own.work)
-        own = earlier.held.standing if earlier else own
-        ahead = [peer for peer, held in answers.items() if held.standing.is_ahead_of(own)]
-        trusted = self._trusted()
+        trusted, own = self._trusted(), self._present()
 
-        def rank(peer: PeerId) -> tuple[bool, int, bool, int]:
+        def rank(peer: PeerId) -> tuple[bool, int, bool, bool, int]:
             theirs = answers[peer].standing
-            return peer in trusted, theirs.rollbacks, theirs.is_final, theirs.work
+            is_agreed = self._is_agreed(answers[peer])
+            return peer in trusted, theirs.rollbacks, theirs.is_final, is_agreed, theirs.work
 
+        ahead = [peer for peer, held in answers.items() if held.standing.is_ahead_of(own.standing)]
+        first = max(answers, key=rank, default=None)
+        if not ahead and first in trusted and self._parts.here not in trusted:
+            theirs = answers[first]
+            is_rival = theirs.standing.is_final and not own.standing.is_ahead_of(theirs.standing)
+            ahead = [first] if is_rival and own.parts and theirs.differs_from(own) else []
         for peer in sorted(ahead, key=rank, reverse=True)[:TRIES]:
             if await self._download(peer, answers[peer], bytes_max):
                 return "fetched"
         return "current" if answers and not ahead else "unanswered"
+
+    def _present(self) -> Held:
+        """Return what this computer would export without asking. Only a final result names its file."""
+        result, own = self._file.stored.result, self._standing()
+        if earlier := home_result.accepted(self._parts.folder, result, own.work):
+            return earlier.held
+        parts = (_piece(result.settled_offer),) if result.settled_offer else ()
+        return Held(self._stage, own, parts, weights=result.tested_weights or "")
+
+    def _is_agreed(self, held: Held) -> bool:
+        outcome = self._parts.progress.outcome
+        return outcome is not None and bool(held.weights) and held.weights == outcome.weights
+
+    def _is_for_this_goal(self, goal: bytes) -> bool:
+        """If it is not, one of the two members is about to learn a new goal from the other."""
+        return goal in (b"", goal_digest(self._parts.folder.manifest()))
 
     async def _gather(self) -> dict[PeerId, Held]:
         """Return the models of the members that answer soon."""
@@ -171,6 +198,7 @@ class ResultExchange:
             peers = [one for one in self._transport.connected if not (one in answers and answers[one].parts)]
             found = await asyncio.gather(*map(self._ask, peers))
             answers |= {peer: held for peer, held in zip(peers, found, strict=True) if held is not None}
+            answers = {peer: held for peer, held in answers.items() if self._is_for_this_goal(held.goal)}
             whole = {peer: held for peer, held in answers.items() if held.parts}
             now = loop_time()
             expected = set(self._node.reachable(now)) - answers.keys()
@@ -199,6 +227,7 @@ class ResultExchange:
             return None
         outcome = self._parts.progress.outcome
         is_final = report.finished and (outcome is None or outcome.blob in ("", report.offer.blob))
+        is_final &= report.end is None or self._is_for_this_goal(report.end.goal)
         standing = Standing(self._standing().rollbacks, is_final, report.step)
         return Held(self._stage, standing, (_piece(report.offer),))
 
@@ -225,7 +254,8 @@ class ResultExchange:
                 timeout_s = 30 + part.size_bytes / limits.UPLOAD_MIN
                 await download(parts.driver, sources, part.blob, part.size_bytes, folder, timeout_s)
             name = parts.network.name_of(short(peer))
-            fetched = Fetched(held, name, wall_clock().timestamp(), home_result.goal_of(parts.folder))
+            own, goal = self._file.stored.result.settled_offer, home_result.goal_of(parts.folder)
+            fetched = Fetched(held, name, wall_clock().timestamp(), goal, instead_of=own.blob if own else "")
             home_result.store_offered(parts.folder, fetched)
         except (P2PTrainError, OSError) as error:
             logger.warning("the model of %s could not be fetched: %s", short(peer), error)

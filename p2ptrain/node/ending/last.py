@@ -114,8 +114,10 @@ class LastEnding(Ending):
         self._run.lifetime.must_test = False
         if not isinstance(event, Evaluated):
             return []
-        tested = Tested(event.errors[0], event.examples, event.metrics[0] if event.metrics else {})
-        self._change(test=figure_of(event), tested=tested)
+        metrics = event.metrics[0] if event.metrics else {}
+        self._change(
+            test=figure_of(event), tested=Tested(event.errors[0], event.examples, metrics, event.weights)
+        )
         self._tested = event
         return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]
 

@@ -150,6 +150,10 @@ class Rivals:
     def refuse(self, rival: Rival) -> None:
         remember(self._weighed, rival.blob, rival.case, WEIGHED_MAX)
 
+    def refuse_unless_higher(self, blob: BlobId) -> None:
+        """Spare a second look at a result that was refused before this member's own was settled."""
+        remember(self._weighed, blob, (False, True, False), WEIGHED_MAX)
+
     @property
     def refused(self) -> tuple[bytes, ...]:
         """The rivals that this member does not take, as it tells their holders.

@@ -337,6 +337,8 @@ class SettlingEnding(LastEnding):
         if self._evaluator.figures[choice.ref] != UNUSABLE and self._accepts(choice):
             return self._settle(choice, end.chooser)
         self._company.pass_over(author)
+        if not self._evaluator.is_lost(piece_of(end.result)):
+            self._rivals.refuse_unless_higher(end.result.offer.blob)
         return [Note("refused_result", {"peer": short(author)})]
 
     def _weigh(self, choice: Choice) -> Step:
@@ -392,7 +394,8 @@ class SettlingEnding(LastEnding):
         )
         self._change(settled=settled, is_final=True, may_be_outdated=False, test=None, tested=None)
         self._tested = None
-        self._rivals.clear()
+        if before is not None:
+            self._rivals.clear()
         self._record(choice)
         self._pin()
         is_new = not is_own and choice.ref not in [one.ref for one in self._nominated]

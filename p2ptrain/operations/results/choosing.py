@@ -1,4 +1,4 @@
-"""Loads the weights that the record of the result names, after fetching them if this computer is behind."""
+"""Loads the weights that the record of the result names, after asking the swarm for newer ones."""
 
 import math
 import shutil
@@ -60,7 +60,7 @@ def local_model(home: Home, folder: SwarmFolder, device: str, *, saves: bool = T
 
 
 def swarm_model(home: Home, folder: SwarmFolder, device: str, *, fetches: bool = True) -> Chosen:
-    """Load the swarm's result, from another member if this computer may be behind. Raises P2PTrainError."""
+    """Load the swarm's result, from another member if that has a newer one. Raises P2PTrainError."""
     setup = setup_of(home, folder, device)
     save_now(home, folder)
     if is_visit := fetches and visiting.is_visitor(folder):
@@ -78,6 +78,8 @@ def swarm_model(home: Home, folder: SwarmFolder, device: str, *, fetches: bool =
         problem = "no other member has answered" if outcome == "unanswered" else ""
     except P2PTrainError as error:
         outcome, problem = "", f"the swarm could not be asked ({error.message})"
+    if _is_final(folder, model):  # after a run, it is usual that nobody is there
+        problem = ""
     if folder.stage() != stage:
         problem = f"the swarm has gone on to stage {folder.stage()}, which `p2ptrain start` joins"
     elif outcome == "fetched" and (offered := result.offered(folder)):
@@ -254,9 +256,15 @@ def _may_be_behind(home: Home, folder: SwarmFolder, model: TrainedModel) -> bool
         return False
     if manifest.has_own_data and not manifest.learns_from_all:  # each member has a model of its own
         return False
-    fetched = _accepted(folder, _record(folder, model), model)
-    has_ended = result.has_ended(folder) or (fetched is not None and fetched.held.standing.is_final)
-    return not (has_ended or fetching.is_in_step(home, folder))
+    return not fetching.is_in_step(home, folder)
+
+
+def _is_final(folder: SwarmFolder, model: TrainedModel) -> bool:
+    """Return whether the loaded weights have ended the run, as far as this computer knows its goal."""
+    record = _record(folder, model)
+    if fetched := _accepted(folder, record, model):
+        return fetched.held.standing.is_final
+    return result.standing(folder, record).is_final if record.settled else result.has_ended(folder)
 
 
 def _with_new_summaries(home: Home, folder: SwarmFolder, model: TrainedModel) -> str:
@@ -300,7 +308,7 @@ def _consider(model: TrainedModel, folder: SwarmFolder, offered: Fetched) -> str
             found = _figure(model.score("validation", is_brief=True)[0])
         if not manifest.learns_from_all:
             is_worse = math.isfinite(own.loss) and figures.has_declined(found, own, is_text=is_text)
-            if record.to_beat is not None and not offered.held.standing.is_final:
+            if (record.to_beat is not None or record.is_final) and not offered.held.standing.is_final:
                 is_worse |= figures.beats(own, found, is_text=is_text)
         else:  # others' data raises the loss here, and most of all that of weights which were trained alone
             is_common = record.best is not None and len(record.best.estimates) > 1

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from p2ptrain import __version__
+from p2ptrain.control.overview import Outcome
 from p2ptrain.home import outcome
 from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import status_line_hidden
@@ -81,8 +82,8 @@ def at_stage(folder: SwarmFolder, stage: int | None) -> tuple[SwarmFolder, dict[
     return folder if stage == folder.stage() else PastStage(folder, stage), history
 
 
-def recorded_test(folder: SwarmFolder) -> Evaluation | None:
-    """Return what the trainer has measured on the result of an own task, whose code may be gone."""
+def recorded_test(folder: SwarmFolder, weights: str) -> Evaluation | None:
+    """Return the trainer's test of the weights with this hash, for an own task whose code may be gone."""
     from p2ptrain.home import result
     from p2ptrain.trainer.evaluation import Evaluation
 
@@ -90,19 +91,28 @@ def recorded_test(folder: SwarmFolder) -> Evaluation | None:
     if not (record and record.is_final and record.test and record.tested and folder.manifest().experiment):
         return None
     test, tested = record.test, record.tested
+    if tested.weights != weights and (tested.weights or result.accepted(folder, record)):
+        return None
     return Evaluation(
         test.loss, tested.error, test.accuracy, None, tested.examples, 0.0, metrics=tested.metrics
     )
 
 
-def swarms_test(folder: SwarmFolder) -> Evaluation | None:
-    """Return what the swarm has measured on its result, if a visitor has fetched just those weights."""
+def _has_fetched(folder: SwarmFolder, ended: Outcome) -> bool:
+    """Return whether a visitor has the weights of an outcome without a hash, by their file or their work."""
+    fetched = visiting.weights(folder) if visiting.is_visitor(folder) else None
+    if fetched is None or not fetched.held.standing.is_final:
+        return False
+    held = fetched.held
+    return held.standing.work == ended.work if held.is_snapshot else held.parts[0].blob == ended.blob
+
+
+def swarms_test(folder: SwarmFolder, weights: str) -> Evaluation | None:
+    """Return what the swarm has measured on its result, if that is the weights of this hash."""
     from p2ptrain.trainer.evaluation import Evaluation
 
-    ended, fetched = outcome.read(folder), visiting.weights(folder)
-    if ended is None or fetched is None or not fetched.held.standing.is_final:
-        return None
-    if not fetched.held.is_snapshot and ended.blob not in ("", fetched.held.parts[0].blob):
+    ended = outcome.read(folder)
+    if ended is None or not (ended.weights == weights if ended.weights else _has_fetched(folder, ended)):
         return None
     score = ended.score
     return Evaluation(

@@ -4,6 +4,7 @@ import asyncio
 import math
 from typing import TYPE_CHECKING
 
+from p2ptrain.coordination.result import goal_digest
 from p2ptrain.display.formatting import human_bytes
 from p2ptrain.home.home import Home, lock_home
 from p2ptrain.operations.frontend import waiting
@@ -31,8 +32,19 @@ def fetch(home: Home, folder: SwarmFolder, bytes_max: int) -> str:
         return _ask_daemon(home, bytes_max)
     from p2ptrain.daemon.reporting.logs import logging_to
 
+    stage, goal = folder.stage(), goal_digest(folder.manifest())
+
+    def has_new_goal() -> bool:
+        return folder.stage() == stage and goal_digest(folder.manifest()) != goal
+
     with lock_home(home), logging_to(home.log, console=None):
-        return asyncio.run(_visit(home, folder, bytes_max))
+        try:
+            found = asyncio.run(_visit(home, folder, bytes_max))
+        except P2PTrainError:
+            if not has_new_goal():
+                raise
+        # A daemon that learns of a new goal stops, perhaps in the middle of the download.
+        return asyncio.run(_visit(home, folder, bytes_max)) if has_new_goal() else found
 
 
 def _ask_daemon(home: Home, bytes_max: int) -> str:

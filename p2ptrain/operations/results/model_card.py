@@ -56,6 +56,7 @@ class Card:
     `history` has further facts: which weights these are, and the data of earlier stages.
     `licence_file` is the name of the base model's licence, if the export has it.
     `origin` tells this swarm's exports from those of another with the same name.
+    `is_swarms_result` says that the swarm's score was measured on these weights. Otherwise it is left out.
     """
 
     manifest: Manifest
@@ -66,6 +67,7 @@ class Card:
     licence_file: str = ""
     view: Overview | None = None
     origin: str = ""
+    is_swarms_result: bool = False
 
     @classmethod
     def of(
@@ -147,7 +149,8 @@ class Card:
             facts["its terms"] = self.licence_file or settings.get("licence_link")
         facts["data"] = settings.get("source") or settings.get("sources") or view.data
         facts["licence of the data"] = settings.get("data_licence") or LICENCES.get(manifest.task)
-        facts |= {"the swarm": overview.state(view), "the swarm's score": overview.score(view)}
+        facts["the swarm"] = overview.state(view)
+        facts["the swarm's score"] = self.is_swarms_result and overview.score(view)
         caveats = overview.caveats(view, measured.caveats if measured else ())
         if measured is not None:
             is_learnt = any(one.startswith(LEARNT) for one in measured.caveats)

@@ -7,6 +7,7 @@ from p2ptrain.home import outcome, result
 from p2ptrain.home.home import Home
 from p2ptrain.home.result import Fetched
 from p2ptrain.home.stages import PastStage
+from p2ptrain.operations.frontend import warn
 from p2ptrain.operations.results import fetching, solving
 from p2ptrain.operations.results.models import has_checkpoint
 from p2ptrain.protocol.errors import UnreachableError
@@ -38,11 +39,11 @@ def weights(folder: SwarmFolder) -> Fetched | None:
 def fetch(home: Home, folder: SwarmFolder) -> None:
     """Fetch the newest weights, and the files that the model is built from. Raises P2PTrainError."""
     before = result.accepted(folder, Result())
-    if before is not None and before.held.standing.is_final:
-        return
     found = fetching.fetch(home, folder, BLOB_BYTES_MAX)
     if found == "fetched" and (offered := result.offered(folder)):
         result.accept(folder, offered)
+    elif before is not None and found == "unanswered":
+        warn("no member has answered; these are the weights that were fetched before")
     elif before is None and not solving.has_summaries(folder) and folder.stage() == 1:
         raise UnreachableError(
             "this computer has not trained, and no member has sent the swarm's model",

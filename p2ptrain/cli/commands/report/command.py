@@ -326,8 +326,7 @@ def collect_metadata(folder: SwarmFolder, status: Status | None, own: PeerActivi
     manifest = folder.manifest()
     names = {peer.peer: peer.name for peer in status.node.peers} if status else {}
     stored = result.read(folder)
-    tested = stored.result.test if stored else None
-    card = scorecard_file.read(folder.checkpoint, tested.loss if tested else None)
+    card = scorecard_file.read(folder.checkpoint, stored.result.tested_weights if stored else None)
     environment = {
         "parameters": f"{status.node.parameters:,}" if status and status.node.parameters else "",
         "swarm": folder.swarm.hex(),

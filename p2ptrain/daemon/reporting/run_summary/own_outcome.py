@@ -92,4 +92,5 @@ class OwnOutcome:
             learnt_from=solution.members if solution else max(1, score.members),
             blob=offer.blob if offer else "",
             size_bytes=offer.size_bytes if offer else 0,
+            weights=result.tested_weights or "",
         )
