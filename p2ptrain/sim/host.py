@@ -106,6 +106,7 @@ class Host:
         "_members",
         "_replays",
         "_sealer",
+        "_shared_at",
         "_timers",
         "ahead_s",
         "alive",
@@ -172,6 +173,7 @@ class Host:
         self._contacts: dict[PeerId, Verified[Message]] = {}
         self.inbox: deque[Input] = deque()
         self._feeding = False
+        self._shared_at: Seconds = -1.0
 
     @property
     def lies_openly(self) -> bool:
@@ -307,9 +309,12 @@ class Host:
             event = enlarged(event, self.scale)
         if type(event) is inputs.Published:
             self.blobs[event.blob] = None
-        if delay == 0.0 and self._feeding:
+        is_shared = type(event) is inputs.Shared  # as in a pipe, none may overtake one of the same moment
+        if delay == 0.0 and self._feeding and not (is_shared and self._shared_at == self.world.now):
             self.inbox.append(event)
         else:
+            if is_shared:
+                self._shared_at = self.world.now + delay
             self.world.after(delay, self._later, self.boot, event)
 
     def _wake(self, delay: Seconds, job: int) -> None:
