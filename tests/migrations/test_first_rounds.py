@@ -22,6 +22,7 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.checkpoint import LATEST, peek
 from p2ptrain.trainer.weights.tensor_file import TensorFile
 from p2ptrain.trainer.weights.vector import Vector
+from tests.daemon.helpers import until
 from tests.migrations.older_folders import best_weights, first_pair, found, keep, put_files
 
 daemons = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
@@ -87,9 +88,15 @@ def test_a_pair_trains_on_from_its_shared_weights(homes, tmp_path, has_number):
         member.until(lambda status: status.notes.get("shared", 0) >= 3, "it is in no rounds")
         member.until(lambda status, step=step: status.node.step > step, "it does not train")
         assert f"trainer_ready step={step} " in member.log
-    first, second = (dict(re.findall(r"shared round=(\d+) hash=(\w+)", one.log)) for one in (founder, friend))
-    assert first.items() & second.items()
-    assert min(map(int, first)) >= int((tmp_path / "released" / "round").read_text()) - 8
+    # Whichever trainer is ready first trains alone, which spoils this model. The other then refuses its
+    # weights, and each may have rounds of its own for a while, with the same numbers.
+    until(lambda: set(rounds_of(founder)[-2:]) & set(rounds_of(friend)[-2:]), "their histories stay apart")
+    first = min(int(number) for number, _ in rounds_of(founder))
+    assert first >= int((tmp_path / "released" / "round").read_text()) - 8
+
+
+def rounds_of(member):
+    return re.findall(r"shared round=(\d+) hash=(\w+)", member.log)
 
 
 def kept_values(folder):
