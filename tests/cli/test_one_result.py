@@ -2,7 +2,7 @@
 
 import json
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import psutil
 import pytest
@@ -18,11 +18,14 @@ pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_st
 STEPS = 300
 
 
+def bits_of(file):
+    return {name: one.tobytes() for name, one in load_file(file).items()}
+
+
 def exported(home, file, *words):
     """Return the bits of an export, and the loss on its card."""
     run(home, "export", *words, "-o", file)
-    weights = {name: one.tobytes() for name, one in load_file(file).items()}
-    return weights, json.loads(file.with_suffix(".json").read_bytes())["loss"]
+    return bits_of(file), json.loads(file.with_suffix(".json").read_bytes())["loss"]
 
 
 def ended(home, after=None):
@@ -45,9 +48,9 @@ def asleep(home):
                 one.resume()
 
 
-def pair(homes, *options):
+def pair(homes, steps, *options):
     founder, friend = homes("founder"), homes("friend")
-    founder.found(f"--steps={STEPS}", *options)
+    founder.found(f"--steps={steps}", *options)
     founder.start_paused()
     assert friend.join(founder.invite()).code == 0
     friend.start()
@@ -64,16 +67,19 @@ def pair(homes, *options):
     ],
     ids=["diloco", "gossip"],
 )
-def test_a_founder_that_sleeps_near_the_end_exports_the_same_weights_as_its_friend(options, homes, tmp_path):
+def test_a_founder_that_sleeps_near_the_end_exports_the_same_weights_as_its_friend(
+    options, homes, tmp_path, shorten
+):
     """The friend sleeps in turn, so that each is sure to settle without the other."""
-    founder, friend = pair(homes, *options)
+    shorten("node.ending.company.AGREEING_S", 3.0)
+    founder, friend = pair(homes, STEPS, *options)
     founder.until(lambda it: it.node.step > 0.8 * STEPS, "it does not train")
-    with asleep(founder):
-        friends = ended(friend)
-        friend_sleeps = asleep(friend)
-        friend_sleeps.__enter__()
-    assert ended(founder) != friends
-    friend_sleeps.__exit__(None, None, None)
+    with ExitStack() as friends_night:
+        with asleep(founder):
+            ended(friend)
+            friends_night.enter_context(asleep(friend))
+        ended(founder)
+        assert len({result.read(one.folder).result.tested_weights for one in (founder, friend)}) == 2
 
     def have_one_score():
         nodes = [one.now().node for one in (founder, friend)]
@@ -88,12 +94,7 @@ def test_a_founder_that_sleeps_near_the_end_exports_the_same_weights_as_its_frie
 
 
 def test_a_stopped_member_that_had_finished_exports_the_result_of_the_longer_run(homes, tmp_path):
-    founder, friend = homes("founder"), homes("friend")
-    founder.found("--steps=40")
-    founder.start_paused()
-    assert friend.join(founder.invite()).code == 0
-    friend.start()
-    run(founder, "resume")
+    founder, friend = pair(homes, 40)
     first = ended(founder)
     ended(friend)
     assert friend.terminate() == 0
@@ -121,7 +122,7 @@ def test_a_visitor_gets_the_weights_and_the_score_of_a_lengthened_run(homes, ser
     for home in (visitor, other):
         assert exported(home, tmp_path / f"{home.home.name}.safetensors", link) == old
 
-    run(founder, "swarm", "set", "tokens=10240")
+    run(founder, "swarm", "set", "tokens=5120")
     new = kept(second := ended(founder, after=first))
     assert founder.terminate() == 0
     assert new[0] != old[0]
@@ -135,5 +136,5 @@ def test_a_visitor_gets_the_weights_and_the_score_of_a_lengthened_run(homes, ser
     run(server, "stop")
     said = run(other, "export", "--as=state_dict", "-o", tmp_path / "old")
     assert "no member has answered" in said
-    assert load_file(tmp_path / "old" / "model.safetensors").keys() == old[0].keys()
+    assert bits_of(tmp_path / "old" / "model.safetensors") == old[0]
     assert number(second) not in said + (tmp_path / "old" / "README.md").read_text("utf-8")

@@ -11,6 +11,7 @@
 
     settling.py  the way from the strategy's end to `finished`, for best.py and common.py
     company.py   who chooses, who is waited for, and whose result may be taken
+    rivals.py    which other result a settled member must look at
     weight_evaluator.py    downloads and evaluates the candidates
     record.py    follows the best weights during the run
     lengthening.py  keeps a finished result when the goal changes
@@ -24,13 +25,16 @@ they say is the field `end` of their reports. A member goes through these states
     choosing    if it is that one. Otherwise it gives the verdicts that the chooser asks for.
     taking      it downloads and evaluates a result, and refuses one that is clearly worse
     settled     its result is on disk. The chooser stays until the others have it too.
+    looking     it has met a rival result, which it downloads and evaluates. Its own holds meanwhile.
 
-Invariants. `tests/sim/stories.py` checks them after every story.
+Invariants. `tests/sim/stories.py` and `late_stories.py` check them after every story.
 
-1. Members that end together have the same bits, the same overall score and the same reason.
-2. Every figure in the record was measured on the weights that it stands beside, and on the present data.
-   Estimates only nominate weights, and stand in for members that are away.
-3. A node is `finished` only once its result is settled. Only a new goal, new files, a rollback, or a
-   newcomer after an early stop reopens that.
+1. Members that can reach each other end with one result: the same bits, overall score and reason. Having
+   settled is no reason not to look. A member warns if it keeps another, because the rival is spoilt, lacks
+   its files, or has only holders that it cannot believe.
+2. A score belongs to a hash. Every figure in the record was measured on the weights that it stands beside,
+   and on the present data. Estimates only nominate weights, and stand in for members that are away.
+3. A node is `finished` only while its result is settled. It trains again only for a new goal, new files, a
+   rollback, or a newcomer after an early stop.
 4. No member waits for one that is away, and none waits for ever.
 """

@@ -36,7 +36,7 @@ WATCH_S: Seconds = 3.0
 
 APART = (
     "{} in reach ended with other weights, and neither side can take the other's; "
-    "a higher goal lets all train on to one model"
+    "with a higher goal, all train on together"
 )
 
 Step = list[Effect] | None
