@@ -89,8 +89,8 @@ class InvariantChecker:
         if history is None or history.boot != host.boot:
             own_blobs = history.own_blobs if history else {}  # its best weights are still on its disk
             history = self._histories[host.peer] = HostHistory(boot=host.boot, own_blobs=own_blobs)
-        if history.finished and REOPENED in host.effects:  # it may take a result that is not its best
-            history.finished, history.best_offer = False, math.inf
+        if history.finished and REOPENED in host.effects:
+            history.finished = False
         for effect in host.effects:
             if type(effect) in self._rules:
                 self._rules[type(effect)](host, history, effect)
@@ -142,6 +142,11 @@ class InvariantChecker:
         if report.offer.blob not in host.blobs:
             self._fail(host, f"offers {report.offer.blob[:12]} but does not have it")
         history.own_blobs[report.offer.blob] = None
+        result = host.node.context.result
+        if (
+            result.settled and result.kept
+        ):  # the swarm's result has replaced its best, and a restart offers it
+            history.best_offer = max(history.best_offer, result.kept.offer.loss)
         is_by_own_loss = not host.node.context.scores.has_mixed
         if report.offer.loss > history.best_offer and is_by_own_loss and not was_ordered_back(host):
             self._fail(host, "offers worse weights than before")

@@ -86,7 +86,8 @@ def test_a_founder_that_sleeps_near_the_end_exports_the_same_weights_as_its_frie
         return nodes[0].test_loss is not None and len({(one.state, one.test_loss) for one in nodes}) == 1
 
     until(have_one_score, "they keep two results", 120)
-    assert not [one for home in (founder, friend) for one in home.now().warnings if "other weights" in one]
+    for home in (founder, friend):
+        home.until(lambda it: "other weights" not in str(it.warnings), "it still warns")
     assert result.read(founder.folder).result.tested == result.read(friend.folder).result.tested
     ours, theirs = (exported(one, tmp_path / f"{one.home.name}.safetensors") for one in (founder, friend))
     assert ours == theirs

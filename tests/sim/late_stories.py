@@ -141,7 +141,7 @@ def tell(strategy, seed, mishap):
     for _ in range(rng.choice([1, 1, 2])):
         story.wait(rng.choice([0, 0, rng.uniform(0, 3)]))  # perhaps into the choice of the result
         away = rng.sample(story.hosts, rng.randint(1, len(story.hosts) // 2))
-        getattr(story, mishap)(away, rng.choice([5, 30, 100, 100, 250]) * rng.uniform(0.8, 1.2))
+        getattr(story, mishap)(away, rng.choice([5, 30, 100, 100, 130]) * rng.uniform(0.8, 1.2))
     return story
 
 

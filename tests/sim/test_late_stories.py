@@ -22,6 +22,10 @@ def test_a_mishap_near_the_end_leaves_one_result(strategy, mishap, seed):
     assert not warnings(story), story.told
 
 
+def test_an_estimate_that_flatters_a_result_gives_way_to_the_verdict_of_the_member_that_was_away():
+    assert tell("diloco", 60, "sleep").meet()
+
+
 def warnings(story):
     return [one for host in story.hosts for one in host.node.warnings() if "other weights" in one]
 

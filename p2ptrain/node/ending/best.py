@@ -150,14 +150,14 @@ class BestEnding(SettlingEnding):
     # -- rival results ---------------------------------------------------------------------------------
 
     def _gives_way(self, choice: Choice, rival: Rival) -> bool:
-        own, found, error = self._compared(choice)
+        own, found, error = self._compared(choice, rival)
         if rival.overrules:
             return not is_spoilt(found, own, is_text=self._is_text)
         if rival.is_higher:
             return not is_better(own, found, error, is_text=self._is_text)
         return found.loss < own.loss - RIVAL_SHARE * abs(own.loss)
 
-    def _compared(self, choice: Choice) -> tuple[Figure, Figure, float]:
+    def _compared(self, choice: Choice, rival: Rival) -> tuple[Figure, Figure, float]:
         """Return the figures of the settled result and of a rival, and the error of their difference."""
         figures = self._evaluator.figures
         return figures[self._result_ref], figures[choice.ref], self._evaluator.differences[choice.ref]

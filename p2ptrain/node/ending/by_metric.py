@@ -9,6 +9,7 @@ from p2ptrain.coordination.decline import is_clearly_worse
 from p2ptrain.coordination.figures import Figure
 from p2ptrain.node.ending.best import BestEnding
 from p2ptrain.node.ending.last import work_in
+from p2ptrain.node.ending.rivals import Rival
 from p2ptrain.node.ending.settling import Choice, Step
 from p2ptrain.node.ending.weight_evaluator import UNUSABLE
 from p2ptrain.protocol.effects import Effect, Finish
@@ -70,5 +71,5 @@ class MetricEnding(BestEnding):
             return True
         return not is_clearly_worse(-self._merit(choice.ref), -self._merit(self._own.ref))
 
-    def _compared(self, choice: Choice) -> tuple[Figure, Figure, float]:
+    def _compared(self, choice: Choice, rival: Rival) -> tuple[Figure, Figure, float]:
         return Figure(-self._merit(self._result_ref)), Figure(-self._merit(choice.ref)), math.nan

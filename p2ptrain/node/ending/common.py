@@ -20,6 +20,7 @@ from p2ptrain.coordination.finalisation import SOUP_SLOTS
 from p2ptrain.node.ending.best import BestEnding, risen
 from p2ptrain.node.ending.company import name_of, stands_on_history
 from p2ptrain.node.ending.contract import Parts
+from p2ptrain.node.ending.rivals import Rival
 from p2ptrain.node.ending.settling import ADOPT_TAG, Choice, Step, piece_of
 from p2ptrain.node.ending.verdicts import Verdicts
 from p2ptrain.node.ending.weight_evaluator import UNUSABLE
@@ -127,8 +128,10 @@ class CommonEnding(BestEnding):
 
     def _statement(self) -> End | None:
         end = super()._statement()
-        if end is None or end.result is not None:
-            return end
+        if end is None:
+            return None
+        if end.result is not None:  # a rival's holders have only an estimate for this member
+            return replace(end, verdicts=tuple(_verdict(*one) for one in self._rivals.measured))
         measured = [(BlobId(ref), one) for ref, one in self._evaluator.figures.items() if is_blob(ref)]
         verdicts = [_verdict(blob, figure) for blob, figure in measured[-JUDGES_MAX:]]
         asks = self._asks if self._company.chooser == self._ctx.me else []
@@ -362,11 +365,11 @@ class CommonEnding(BestEnding):
         names = [one.member for one in result.judgements]
         return name_of(self._ctx.me) in names or len(names) == JUDGES_MAX
 
-    def _compared(self, choice: Choice) -> tuple[Figure, Figure, float]:
+    def _compared(self, choice: Choice, rival: Rival) -> tuple[Figure, Figure, float]:
         """Compare overall. A member whose figure only one result has counts against the other."""
         ctx, figures = self._ctx, self._evaluator.figures
         assert ctx.result.settled is not None
-        own = self._told(ctx.result.settled.candidate) | {ctx.me: figures[self._result_ref]}
+        own = self._told(ctx.result.settled.candidate) | rival.verdicts | {ctx.me: figures[self._result_ref]}
         found = self._told(choice.candidate) | {ctx.me: figures[choice.ref]}
         fill = coordination_figures.filled
         return self._mean_of(fill(own, found)), self._mean_of(fill(found, own)), math.nan

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.figures import Figure, Figures
 from p2ptrain.node.ending.company import name_of
 from p2ptrain.protocol.messages import REFUSED_MAX, Candidate, End, verdict_name
 from p2ptrain.protocol.rate_limit import backoff
@@ -30,6 +31,8 @@ PAUSE_MAX_S: Seconds = 6 * 3600.0
 
 WEIGHED_MAX = 64
 
+Case = tuple[bool, bool, bool, int]
+
 
 class Rival(NamedTuple):
     """Another result for the same goal.
@@ -38,6 +41,7 @@ class Rival(NamedTuple):
     has_say: a holder may change this member's result.
     objects: such a holder refuses this member's result.
     overrules: it ranks higher, and a holder that is no visitor objects.
+    verdicts: what the objectors have measured for this member's result, if members' data differ.
     """
 
     result: Candidate
@@ -47,15 +51,16 @@ class Rival(NamedTuple):
     has_say: bool
     objects: bool
     overrules: bool
+    verdicts: Figures
 
     @property
     def blob(self) -> BlobId:
         return self.result.offer.blob
 
     @property
-    def case(self) -> tuple[bool, bool, bool]:
+    def case(self) -> Case:
         """What a decision on it depends on, besides the weights."""
-        return self.is_higher, self.objects, self.overrules
+        return self.is_higher, self.objects, self.overrules, len(self.verdicts)
 
 
 def visitors_of(ctx: Context) -> bytes:
@@ -79,7 +84,7 @@ class Rivals:
     def clear(self) -> None:
         """Forget what was found beside an earlier result."""
         self._found: list[Rival] = []
-        self._weighed: dict[BlobId, tuple[bool, bool, bool]] = {}
+        self._weighed: dict[BlobId, tuple[Case, Figure]] = {}
 
     def update(self) -> None:
         """Read the reports."""
@@ -104,8 +109,14 @@ class Rivals:
             holders.sort(key=lambda peer: peer not in heard)
             end = ends[holders[0]]
             assert end.result is not None
+            verdicts = {
+                peer: Figure(one.loss, one.accuracy)
+                for peer in objectors
+                for one in ends[peer].verdicts
+                if one.weights == name
+            }
             self._found.append(
-                Rival(end.result, end, holders, is_higher, bool(heard), bool(objectors), overrules)
+                Rival(end.result, end, holders, is_higher, bool(heard), bool(objectors), overrules, verdicts)
             )
 
     def _is_here(self, peer: PeerId) -> bool:
@@ -132,7 +143,7 @@ class Rivals:
         return not brief.is_visitor(peer) or (name_of(peer) in settled.visitors and not keeps_history)
 
     def _is_refused(self, rival: Rival) -> bool:
-        is_weighed = self._weighed.get(rival.blob) == rival.case
+        is_weighed = rival.blob in self._weighed and self._weighed[rival.blob][0] == rival.case
         return is_weighed or not (rival.has_say and self._may_take(rival.result))
 
     @property
@@ -147,12 +158,12 @@ class Rivals:
         self._rests_until = self._ctx.now + backoff(self._looks, PAUSE_FIRST_S, PAUSE_MAX_S)
         self._looks += 1
 
-    def refuse(self, rival: Rival) -> None:
-        remember(self._weighed, rival.blob, rival.case, WEIGHED_MAX)
+    def refuse(self, rival: Rival, found: Figure) -> None:
+        remember(self._weighed, rival.blob, (rival.case, found), WEIGHED_MAX)
 
-    def refuse_unless_higher(self, blob: BlobId) -> None:
+    def refuse_unless_higher(self, blob: BlobId, found: Figure) -> None:
         """Spare a second look at a result that was refused before this member's own was settled."""
-        remember(self._weighed, blob, (False, True, False), WEIGHED_MAX)
+        remember(self._weighed, blob, ((False, True, False, 0), found), WEIGHED_MAX)
 
     @property
     def refused(self) -> tuple[bytes, ...]:
@@ -164,7 +175,12 @@ class Rivals:
         return tuple(verdict_name(one.blob) for one in listed)[:REFUSED_MAX]
 
     @property
+    def measured(self) -> list[tuple[BlobId, Figure]]:
+        """What this member has found for the rivals that it has weighed."""
+        found = [(one.blob, self._weighed[one.blob][1]) for one in self._found if one.blob in self._weighed]
+        return found[:REFUSED_MAX]
+
+    @property
     def apart(self) -> int:
-        """The members in reach whose result this one refuses, although they do not take its own."""
-        stuck = (one for one in self._found if self._is_refused(one) and (one.is_higher or one.end.refused))
-        return sum(len(one.holders) for one in stuck)
+        """How many members in reach have another result."""
+        return sum(self._is_here(peer) for one in self._found for peer in one.holders)

@@ -35,8 +35,8 @@ WATCH_S: Seconds = 3.0
 """A finished member reads all reports at most this often."""
 
 APART = (
-    "{} in reach ended with other weights, and neither side can take the other's; "
-    "with a higher goal, all train on together"
+    "{} in reach ended with other weights; if that lasts, neither side can take the other's, "
+    "and a higher goal lets all train on together"
 )
 
 Step = list[Effect] | None
@@ -338,7 +338,7 @@ class SettlingEnding(LastEnding):
             return self._settle(choice, end.chooser)
         self._company.pass_over(author)
         if not self._evaluator.is_lost(piece_of(end.result)):
-            self._rivals.refuse_unless_higher(end.result.offer.blob)
+            self._rivals.refuse_unless_higher(end.result.offer.blob, self._evaluator.figures[choice.ref])
         return [Note("refused_result", {"peer": short(author)})]
 
     def _weigh(self, choice: Choice) -> Step:
@@ -372,7 +372,7 @@ class SettlingEnding(LastEnding):
         choice = Choice(piece.blob, rival.result, reason, rival.holders[0])
         if evaluator.figures[choice.ref] != UNUSABLE and (beside is None or self._gives_way(choice, rival)):
             return self._settle(choice, rival.end.chooser)
-        self._rivals.refuse(rival)
+        self._rivals.refuse(rival, evaluator.figures[choice.ref])
         return [Note("refused_result", {"peer": short(choice.author)})]
 
     def _settle(self, choice: Choice, chooser: bytes = b"") -> list[Effect]:
