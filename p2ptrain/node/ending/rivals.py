@@ -31,7 +31,7 @@ PAUSE_MAX_S: Seconds = 6 * 3600.0
 
 WEIGHED_MAX = 64
 
-Case = tuple[bool, bool, bool, int]
+Case = tuple[bool, bool, int]
 
 
 class Rival(NamedTuple):
@@ -59,8 +59,8 @@ class Rival(NamedTuple):
 
     @property
     def case(self) -> Case:
-        """What a decision on it depends on, besides the weights."""
-        return self.is_higher, self.objects, self.overrules, len(self.verdicts)
+        """What speaks for it, besides its weights. A refusal holds until that grows."""
+        return self.overrules, self.is_higher, len(self.verdicts)
 
 
 def visitors_of(ctx: Context) -> bytes:
@@ -143,7 +143,7 @@ class Rivals:
         return not brief.is_visitor(peer) or (name_of(peer) in settled.visitors and not keeps_history)
 
     def _is_refused(self, rival: Rival) -> bool:
-        is_weighed = rival.blob in self._weighed and self._weighed[rival.blob][0] == rival.case
+        is_weighed = rival.blob in self._weighed and self._weighed[rival.blob][0] >= rival.case
         return is_weighed or not (rival.has_say and self._may_take(rival.result))
 
     @property
@@ -161,9 +161,9 @@ class Rivals:
     def refuse(self, rival: Rival, found: Figure) -> None:
         remember(self._weighed, rival.blob, (rival.case, found), WEIGHED_MAX)
 
-    def refuse_unless_higher(self, blob: BlobId, found: Figure) -> None:
+    def refuse_early(self, blob: BlobId, found: Figure) -> None:
         """Spare a second look at a result that was refused before this member's own was settled."""
-        remember(self._weighed, blob, ((False, True, False, 0), found), WEIGHED_MAX)
+        remember(self._weighed, blob, ((False, True, 0), found), WEIGHED_MAX)
 
     @property
     def refused(self) -> tuple[bytes, ...]:

@@ -338,7 +338,7 @@ class SettlingEnding(LastEnding):
             return self._settle(choice, end.chooser)
         self._company.pass_over(author)
         if not self._evaluator.is_lost(piece_of(end.result)):
-            self._rivals.refuse_unless_higher(end.result.offer.blob, self._evaluator.figures[choice.ref])
+            self._rivals.refuse_early(end.result.offer.blob, self._evaluator.figures[choice.ref])
         return [Note("refused_result", {"peer": short(author)})]
 
     def _weigh(self, choice: Choice) -> Step:
