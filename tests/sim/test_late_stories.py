@@ -26,6 +26,10 @@ def test_an_estimate_that_flatters_a_result_gives_way_to_the_verdict_of_the_memb
     assert tell("diloco", 60, "sleep").meet()
 
 
+def test_members_that_each_miss_another_connection_rank_the_results_alike():
+    assert tell("gossip", 57, "sleep").meet()
+
+
 def warnings(story):
     return [one for host in story.hosts for one in host.node.warnings() if "other weights" in one]
 

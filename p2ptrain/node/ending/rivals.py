@@ -1,7 +1,8 @@
 """Says which other result a settled member must look at. Members that have ended apart have *rival* results.
 
-Results are ranked by their holders in reach: a trusted one counts most, then an invited one, then their
-number, and then the first in the order of ids. A member looks at a rival in two cases:
+Results are ranked by their holders: a trusted one counts most, then an invited one, then their number, and
+then the first in the order of ids. Holders out of reach count too, or members with different connections
+could each find their own result the highest. A member looks at a rival in two cases:
 
     it ranks higher                 it takes the rival, unless its own result is clearly better
     its holders refuse this result  it takes the rival if that is better
@@ -37,7 +38,8 @@ Case = tuple[bool, bool, int]
 class Rival(NamedTuple):
     """Another result for the same goal.
 
-    holders: the members in reach that have it, the most believed first. `end` is what that one says.
+    holders: the members in reach that have it, the most trusted first.
+    end: what the most believed holder says.
     has_say: a holder may change this member's result.
     objects: such a holder refuses this member's result.
     overrules: it ranks higher, and a holder that is no visitor objects.
@@ -94,7 +96,7 @@ class Rivals:
         groups: dict[BlobId, dict[PeerId, End]] = defaultdict(dict)
         for entry in ctx.reports.entries():
             peer, end = entry.report.sender, entry.report.message.end
-            if end and end.result and end.goal == settled.goal and self._is_here(peer):
+            if end and end.result and end.goal == settled.goal and peer != ctx.me and ctx.trusts(peer):
                 groups[end.result.offer.blob][peer] = end
         # Without a file, no other member can take this one's result.
         own_rank = self._rank([ctx.me, *groups.pop(own.blob, ())]) if own else None
@@ -106,8 +108,7 @@ class Rivals:
             objectors = [peer for peer in heard if name in ends[peer].refused]
             is_higher = own_rank is None or self._rank(holders) < own_rank
             overrules = is_higher and not all(map(ctx.board.brief.is_visitor, objectors))
-            holders.sort(key=lambda peer: peer not in heard)
-            end = ends[holders[0]]
+            end = ends[(heard or holders)[0]]
             assert end.result is not None
             verdicts = {
                 peer: Figure(one.loss, one.accuracy)
@@ -115,13 +116,12 @@ class Rivals:
                 for one in ends[peer].verdicts
                 if one.weights == name
             }
-            self._found.append(
-                Rival(end.result, end, holders, is_higher, bool(heard), bool(objectors), overrules, verdicts)
-            )
+            if here := list(filter(self._is_here, holders)):
+                facts = is_higher, bool(heard), bool(objectors), overrules
+                self._found.append(Rival(end.result, end, here, *facts, verdicts))
 
     def _is_here(self, peer: PeerId) -> bool:
-        ctx = self._ctx
-        return peer != ctx.me and ctx.trusts(peer) and ctx.membership.reachable(peer, ctx.now)
+        return self._ctx.membership.reachable(peer, self._ctx.now)
 
     def _rank(self, holders: list[PeerId]) -> tuple[bool, bool, int, PeerId]:
         """Return a key that sorts the highest result first."""

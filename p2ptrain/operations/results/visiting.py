@@ -10,11 +10,13 @@ from p2ptrain.home.stages import PastStage
 from p2ptrain.operations.frontend import warn
 from p2ptrain.operations.results import fetching, solving
 from p2ptrain.operations.results.models import has_checkpoint
-from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.errors import P2PTrainError, UnreachableError
 from p2ptrain.protocol.limits import BLOB_BYTES_MAX
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
+
+FETCHED_BEFORE = "these weights were fetched before, and may be behind the swarm's"
 
 
 def is_visitor(folder: SwarmFolder) -> bool:
@@ -39,11 +41,16 @@ def weights(folder: SwarmFolder) -> Fetched | None:
 def fetch(home: Home, folder: SwarmFolder) -> None:
     """Fetch the newest weights, and the files that the model is built from. Raises P2PTrainError."""
     before = result.accepted(folder, Result())
-    found = fetching.fetch(home, folder, BLOB_BYTES_MAX)
+    try:
+        found = fetching.fetch(home, folder, BLOB_BYTES_MAX)
+    except P2PTrainError as error:
+        if before is None:
+            raise
+        return warn(f"the swarm could not be asked ({error.message}); {FETCHED_BEFORE}")
     if found == "fetched" and (offered := result.offered(folder)):
         result.accept(folder, offered)
     elif before is not None and found == "unanswered":
-        warn("no member has answered; these are the weights that were fetched before")
+        warn(f"no member has answered; {FETCHED_BEFORE}")
     elif before is None and not solving.has_summaries(folder) and folder.stage() == 1:
         raise UnreachableError(
             "this computer has not trained, and no member has sent the swarm's model",
