@@ -78,6 +78,7 @@ class Settled(Struct, frozen=True):
     is_alone: whether no other member's weights went into the result.
     chooser: the short name of the member that has chosen it.
     candidate: the weights, as they are offered to members that end later; None if they were not written.
+    visitors: the short names of those that it knew then, in a row. Later ones cannot change the result.
     """
 
     goal: bytes
@@ -88,14 +89,19 @@ class Settled(Struct, frozen=True):
     is_alone: bool = False
     chooser: bytes = b""
     candidate: Candidate | None = None
+    visitors: bytes = b""
 
 
 class Tested(Struct, frozen=True):
-    """What else the test of the result has found: the loss's standard error, and the task's own metrics."""
+    """What else the test of the result has found: the loss's standard error, and the task's own metrics.
+
+    weights: the hash of the values that were tested; see `Evaluated`.
+    """
 
     error: float
     examples: int
     metrics: dict[str, float] = {}
+    weights: str = ""
 
 
 class Result(Struct, frozen=True):
@@ -139,6 +145,11 @@ class Result(Struct, frozen=True):
         if self.is_final and self.last is None:
             return self.offer
         return self.settled.candidate.offer if self.settled and self.settled.candidate else None
+
+    @property
+    def tested_weights(self) -> str | None:
+        """The hash of the weights that `test` is of. None without a test, and empty if that has no hash."""
+        return None if self.test is None else self.tested.weights if self.tested else ""
 
     @property
     def work(self) -> int:

@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from p2ptrain.node.ending.contract import REOPENED
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import (
@@ -88,6 +89,8 @@ class InvariantChecker:
         if history is None or history.boot != host.boot:
             own_blobs = history.own_blobs if history else {}  # its best weights are still on its disk
             history = self._histories[host.peer] = HostHistory(boot=host.boot, own_blobs=own_blobs)
+        if history.finished and REOPENED in host.effects:
+            history.finished = False
         for effect in host.effects:
             if type(effect) in self._rules:
                 self._rules[type(effect)](host, history, effect)
@@ -139,6 +142,11 @@ class InvariantChecker:
         if report.offer.blob not in host.blobs:
             self._fail(host, f"offers {report.offer.blob[:12]} but does not have it")
         history.own_blobs[report.offer.blob] = None
+        result = host.node.context.result
+        if (
+            result.settled and result.kept
+        ):  # the swarm's result has replaced its best, and a restart offers it
+            history.best_offer = max(history.best_offer, result.kept.offer.loss)
         is_by_own_loss = not host.node.context.scores.has_mixed
         if report.offer.loss > history.best_offer and is_by_own_loss and not was_ordered_back(host):
             self._fail(host, "offers worse weights than before")
