@@ -71,7 +71,7 @@ def test_a_large_base_has_the_type_in_which_the_device_is_fast(base, monkeypatch
 
 def test_a_member_with_little_memory_quantises_the_base_and_still_works_with_the_others(base):
     pytest.importorskip("bitsandbytes")
-    settings = base()
+    settings = base(lr=0.01)  # at the fixture's rate, the loss spikes now and then
     exact, small = member(settings), member(settings, memory=400_000, slot=1)
     assert (torch.uint8 in types(exact), torch.uint8 in types(small)) == (False, True)
     assert torch.uint8 not in types(member(settings | {"bits": 16}, memory=400_000))
