@@ -158,9 +158,5 @@ def test_documents_keep_their_split_when_copies_go_and_details_are_replaced(tmp_
         ledger.unlink()
     (run.files / rules.FILE).write_text(json.dumps({"details": True, "words": []}))
     data.migrate(run)
-    now = marks_now(run)
-    assert now | {"train": before["train"]} == before
-    # The training text loses its copies of held-out text, and replacing changes which those are.
-    assert len(now["train"] ^ before["train"]) < 0.01 * len(before["train"])
-    assert sum(map(len, now.values())) == len(set().union(*now.values()))
+    assert marks_now(run) == before
     assert ("@example.org" in "".join(texts_now(cfg))) == (kind == "same")

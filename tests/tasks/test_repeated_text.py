@@ -223,7 +223,7 @@ def test_a_stored_swarm_keeps_its_draw_and_is_told_of_its_copies(tmp_path, kind)
         cfg = replace(configured(source.parent, source, data=kind, reader=4), reader=0)
         trained, *held = texts_of(cfg)
         assert [one.partition("\0")[0] for one in held] == texts[1:3]
-        assert leaked(trained, *held) == 0
+        assert sorted("".join([trained, *held]).split("\0")[:-1]) == sorted(texts + more)
         assert bool(text.data(cfg, "test").caveats) == bool(more)
 
 

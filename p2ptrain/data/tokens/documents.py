@@ -147,18 +147,18 @@ def _write_splits(collection: Collection) -> ReadingReport:
         sample = "".join(block for one in held for block in one.spread(HELD_IN_ALL_MAX)).encode()
         before = int(np.diff(ends, prepend=0).sum(where=found == splits.TRAIN))
         sieve = Sieve(sample, repeated.phrases, size)
-        if write(splits.TRAIN, sieve.sifted) < LEFT_MIN * min(
-            before, max(repeated.distinct_bytes, BYTES_MIN)
-        ):
-            if given.any() and not collection.reader.is_earlier:
+        least = LEFT_MIN * min(before, max(repeated.distinct_bytes, BYTES_MIN))
+        if collection.reader.is_earlier:  # taking the copies out now would not make its score true
+            write(splits.TRAIN, sieve.counted)
+            if sieve.cut_bytes > TRAINED_MAX * len(sample):
+                remembering.doubt(collection, COPIED)
+        elif write(splits.TRAIN, sieve.sifted) < least:
+            if given.any():
                 raise _too_alike()
             write(splits.TRAIN)
             remembering.doubt(collection, COPIED)
-        else:
-            if sieve.cut_bytes > drawing.HELD_SHARE * before:  # any text has a few sentences twice
-                account.leave_out("byte", "the held-out text has the same", count=sieve.cut_bytes)
-            if collection.reader.is_earlier and sieve.cut_bytes > TRAINED_MAX * len(sample):
-                remembering.doubt(collection, COPIED)
+        elif sieve.cut_bytes > drawing.HELD_SHARE * before:  # any text has a few sentences twice
+            account.leave_out("byte", "the held-out text has the same", count=sieve.cut_bytes)
     return account
 
 

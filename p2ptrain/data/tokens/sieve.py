@@ -93,6 +93,11 @@ class Sieve:
             self.cut_bytes += stop - start
         return b"".join([*kept, whole[at:]])
 
+    def counted(self, text: bytes) -> bytes:
+        """Return a text as it is, and only add its copies to `cut_bytes`."""
+        self.sifted(text)
+        return text
+
     def _screened(self, text: bytes) -> Any:
         """Like `_copies`."""
         if self._screen is None:
