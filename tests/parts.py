@@ -21,7 +21,7 @@ QUICK_ONLY = {
 SLOW = {
     "net": "fuzz_live lan_computers long_lines long_queue nat_lab nat_matrix portmap_routers resources "
     "streams",
-    "page": "browser life link whole_page",
+    "page": "browser life link organiser whole_page",
     "released": "examples homes peers",
     "tasks": "bases continuing conversations hub_data hub_failures large_tables text_gossip",
     "trainer": "check data_parallel lean_step sound_learning split tuned_step",

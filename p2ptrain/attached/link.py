@@ -247,8 +247,8 @@ class Link:
                     self.send(messages.BlobAccepted(blob))
             case messages.ExportValues() | messages.ImportValues():
                 self.send(transfer_file(self._engine, item))
-            case messages.SampleRequest(prompt=prompt):
-                self.send(sample_reply(self._engine.show, prompt))
+            case messages.SampleRequest():
+                self.send(sample_reply(self._engine.show, item))
             case DaemonProcess():
                 self._serve(item)
             case messages.Quit():

@@ -21,6 +21,8 @@ TOKEN_BYTES = 32
 PAUSE_S_MAX = 366 * 86400.0
 """For a longer pause, give no duration: it then lasts until `resume`."""
 
+TEMPERATURE_MAX = 2.0
+
 INVITE_S_MAX = 10 * 366 * 86400.0
 INVITE_USES_MAX = 65_535
 """An invite stores its number of uses in two bytes."""
@@ -369,9 +371,13 @@ class PeerCommand(Struct, frozen=True):
 
 
 class SampleCommand(Struct, frozen=True):
-    """Run the current model on a prompt. If it is empty, the task chooses an example."""
+    """Run the current model on a prompt. If it is empty, the task chooses an example.
+
+    temperature: a language model's; None for the usual one.
+    """
 
     prompt: str = ""
+    temperature: Annotated[float, Meta(ge=0, le=TEMPERATURE_MAX)] | None = None
 
 
 class Sample(Struct, frozen=True):

@@ -19,15 +19,15 @@ RESTART = "run `p2ptrain stop`, then start it again"
 
 
 @cache
-def build() -> str:
+def build(package: Path = PACKAGE) -> str:
     """Return a digest of the names and sizes of the source files, as they were when first asked for.
 
     Reading the files would slow `status`, and their dates differ between two installations of one commit.
     """
     files = []
-    for folder, folders, names in os.walk(PACKAGE):
+    for folder, folders, names in os.walk(package):
         folders[:] = [one for one in folders if one != "__pycache__"]
-        place = folder.removeprefix(str(PACKAGE))
+        place = folder.removeprefix(str(package))
         sources = [one for one in names if one.endswith(".py")]
         files += [(place, one, os.lstat(f"{folder}/{one}").st_size) for one in sources]
     return hashlib.sha256(repr(sorted(files)).encode()).hexdigest()[:16]

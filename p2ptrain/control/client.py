@@ -110,9 +110,9 @@ class Client:
         """Ban, unban or rename a peer."""
         return self._call(routes.PEER, command)
 
-    def sample(self, prompt: str = "") -> api.Sample:
+    def sample(self, prompt: str = "", temperature: float | None = None) -> api.Sample:
         """Run the current model on a prompt."""
-        return self._call(routes.SAMPLE, api.SampleCommand(prompt), SAMPLE_S)
+        return self._call(routes.SAMPLE, api.SampleCommand(prompt, temperature), SAMPLE_S)
 
     def snapshot(self, id_: str) -> api.SnapshotDownload:
         """Download a dated snapshot from the server, or say how far that is."""

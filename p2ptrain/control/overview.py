@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.control.run import Caveats, Count, Loss, PeerText, Share, Stage, UnixTime
+from p2ptrain.control.run import Caveats, Count, Loss, PeerText, Share, Stage, UnixTime, Words
 
 State = Literal["unknown", "empty", "training", "idle", "ended"]
 
@@ -59,6 +59,16 @@ class Outcome(Struct, frozen=True, kw_only=True):
     weights: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
 
 
+class Pace(Struct, frozen=True, kw_only=True):
+    """What has been measured of a run's speed, as in `Progress`. Newcomers get it, so it is bounded."""
+
+    step_s: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
+    ends: UnixTime | None = None
+    ends_by: Words = ""
+    ends_in_hours: UnixTime | None = None
+    planned_hours: Annotated[float, Meta(ge=0, le=24)] = 0.0
+
+
 class Overview(Struct, frozen=True, kw_only=True):
     """The swarm in brief. Nothing in it is from private files, so that anyone may see it.
 
@@ -71,6 +81,8 @@ class Overview(Struct, frozen=True, kw_only=True):
     began, ended: Unix times; null if that is not known, or has not happened.
     model: where a visitor gets the result: from the `server`, or while one of the `members` is online. With
         `none`, there is no model for visitors, since each member has its own or runs a script.
+    pace: null until it has been measured.
+    added: the members that have added their files since the run ended. Their model has no score.
     """
 
     subject: str
@@ -83,3 +95,5 @@ class Overview(Struct, frozen=True, kw_only=True):
     began: float | None = None
     ended: float | None = None
     model: Literal["server", "members", "none"] = "members"
+    pace: Pace | None = None
+    added: int = 0

@@ -28,6 +28,8 @@ class Progress(Struct, frozen=True, kw_only=True):
     expected_tokens: all that the finished model will hold, if that crowd stays.
     is_text: whether the model is a language model, whose perplexity is `exp(loss)`.
     steps_per_s, steps_per_day: over the last half hour; and over the last days, or else as planned.
+    last_per_s: the last `steps_per_s` that was known.
+    step_s: the time of a step on the average member, as last measured; 0 before that.
     ends: estimated from the daily pace, or from the current one if the end is near or that is all there is.
     advanced, measured: when `steps` last rose, and when this node's loss was measured.
     token_bytes, test_token_bytes: the text in a token of the validation and the test data; 0 if unknown. A
@@ -59,6 +61,8 @@ class Progress(Struct, frozen=True, kw_only=True):
     ends_by: str = ""
     planned_hours: float = 0.0
     ends_in_hours: float | None = None
+    last_per_s: float = 0.0
+    step_s: float = 0.0
 
 
 class RecentSample(Struct, frozen=True):
@@ -114,6 +118,15 @@ class Member(Struct, frozen=True, kw_only=True):
     caveats: Caveats = ()
 
 
+class Average(Struct, frozen=True):
+    """At a Unix time, this member averaged its weights with a peer's. The losses are on its own data."""
+
+    time: UnixTime
+    peer: PeerText
+    before: float
+    after: float
+
+
 class Account(Struct, frozen=True, kw_only=True):
     """The run as a whole, including what happened while this computer was away.
 
@@ -124,6 +137,7 @@ class Account(Struct, frozen=True, kw_only=True):
     keeps_history: whether the swarm has one shared model with snapshots, as under `diloco`.
     kept_percent: this member's, as it is now. Its row has what it last told the others.
     caveats: those that hold for the swarm's score.
+    average: this member's last one since it started, under `gossip`.
     """
 
     curve: tuple[RunPoint, ...] = ()
@@ -137,3 +151,4 @@ class Account(Struct, frozen=True, kw_only=True):
     is_founder: bool = False
     kept_percent: Annotated[int, Meta(ge=0, le=100)] | None = None
     caveats: Caveats = ()
+    average: Average | None = None

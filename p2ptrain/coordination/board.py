@@ -1,5 +1,6 @@
 """What a node and its strategy tell each other. It outlives the trainer, and so the strategy."""
 
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from statistics import median_low
@@ -16,6 +17,9 @@ from p2ptrain.protocol.messages import TAG_BYTES, Piece, Steps
 from p2ptrain.protocol.types import PeerId, Seconds
 
 EVERY_S: Seconds = 30.0
+
+COUNTED_MAX = 64
+"""Credit looks every second, and no member adds so many records in that time."""
 
 SNAPSHOT_WANTED = "snapshot wanted"
 """The key of a timer that asks the strategy to set `Board.snapshot`."""
@@ -35,6 +39,22 @@ class Transfer(Struct, frozen=True):
     done_bytes: int
     size_bytes: int
     left_s: Seconds | None = None
+
+
+class LastAverage(Struct, frozen=True):
+    """When and with whom a member has averaged, and its validation loss before and after."""
+
+    at: Seconds
+    partner: PeerId
+    before: float
+    after: float
+
+
+class Counted(Struct, frozen=True):
+    """The members' examples that have brought the shared weights to this `work`."""
+
+    work: int
+    examples: dict[PeerId, float]
 
 
 @dataclass
@@ -62,6 +82,8 @@ class Board:
         clears it once the wait is over.
     is_stranded: that work has not arrived, though a server or another member should have it.
     kept: how much of its recent work is in the model; None until it has been in enough rounds with others.
+    average: its last one with a partner.
+    counted: the latest work that has gone into the history, until credit takes it.
 
     is_split: a member in reach trains another history.
     failing: the members whose updates are left out, because spot checks find them untrained.
@@ -96,6 +118,8 @@ class Board:
     owes: bool = False
     is_stranded: bool = False
     kept: Kept | None = None
+    average: LastAverage | None = None
+    counted: deque[Counted] = field(default_factory=lambda: deque(maxlen=COUNTED_MAX))
 
     # From the strategy: what to tell the user.
     is_split: bool = False

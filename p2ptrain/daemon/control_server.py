@@ -33,6 +33,7 @@ from p2ptrain.daemon.training.result_exchange import ResultExchange
 from p2ptrain.daemon.training.snapshot_download import SnapshotDownloads
 from p2ptrain.daemon.training.trainer import HANGS_S
 from p2ptrain.display.formatting import clock
+from p2ptrain.display.roster import names_by_id
 from p2ptrain.home import consent
 from p2ptrain.home.settings import LiveSettings
 from p2ptrain.net.admission.invite import Invite
@@ -205,13 +206,16 @@ class DaemonCommands:
         return invite
 
     def peer(self, command: api.PeerCommand) -> api.Done:
-        peer, done = apply_peer_command(self._parts.folder, self._parts.book, self._parts.here, command)
+        parts, names = self._parts, names_by_id(self._reporter.status())
+        peer, done = apply_peer_command(parts.folder, parts.book, parts.here, command, names)
         if command.ban is not None:
             self._driver.feed(inputs.Banned(peer, lifted=not command.ban))
         return done
 
     async def sample(self, command: api.SampleCommand) -> api.Sample:
-        reply = await self._parts.trainer.sample(SampleRequest(command.prompt))
+        reply = await self._parts.trainer.sample(
+            SampleRequest(command.prompt, temperature=command.temperature)
+        )
         lines = reply.text.splitlines()[:SAMPLE_LINES_MAX]
         return api.Sample(reply.step, "\n".join(clean(line, LINE_CHARS_MAX) for line in lines))
 

@@ -381,8 +381,8 @@ class Daemon:
         self._enforcer.meters_traffic = self._manifest.has_history and self._mode is not StartMode.SERVE
 
     def _current_objection(self) -> str:
-        """Return why this member must agree before it trains, or "". A later stage has another daemon."""
-        if objection := self._objection():
+        """Return why this member may not train, or "". A later stage has another daemon."""
+        if objection := self._network.manager.removal or self._objection():
             return objection
         self._objection = str
         state = self._network.manager.state
@@ -409,6 +409,9 @@ class Daemon:
 
     def _build_control(self, meter: TrainingMeter) -> None:
         self._progress = ProgressTracker(self._folder.path, self._driver.node, self._trainer, self._stage)
+        self._network.pace = lambda: self._progress.overview().pace
+        if self._summaries is not None:
+            self._progress.authors = self._summaries.count_authors
         parts = Components(
             home=self._home,
             folder=self._folder,

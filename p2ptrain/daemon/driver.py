@@ -64,7 +64,7 @@ class Driver:
 
     Attributes:
         on_connect: called when a peer connects.
-        on_disconnect: called with the reason when a connection closes or a dial fails.
+        on_disconnect: called when a connection closes or a dial fails.
         slot_of: returns the slot in a peer's certificate, if that is known.
         store_catalogue: keeps the list of snapshots and rollbacks.
         declare: signs this member's entry for a solved head.
@@ -84,7 +84,7 @@ class Driver:
         self.transport: Transport
         self.trainer: TrainerProcess
         self.on_connect: Callable[[PeerId], None] = lambda _: None
-        self.on_disconnect: Callable[[PeerId, str], None] = lambda *_: None
+        self.on_disconnect: Callable[[PeerId], None] = lambda _: None
         self.slot_of: Callable[[PeerId], int | None] = lambda _: None
         self.store_catalogue: Callable[[bytes], None] = lambda _: None
         self.declare: Callable[[Entry], None] = lambda _: None
@@ -211,7 +211,7 @@ class Driver:
 
     def peer_down(self, peer: PeerId, reason: str) -> None:
         self.feed(inputs.PeerDown(peer, reason))
-        self.on_disconnect(peer, reason)
+        self.on_disconnect(peer)
 
     def offended(self, peer: PeerId, offence: Offence, detail: str) -> None:
         self.feed(inputs.Offended(peer, offence, detail))

@@ -167,9 +167,24 @@ def is_witnessed(figures: Figures) -> bool:
 
 def checked(figures: Figures) -> str:
     """Format the work that passed spot checks, as in `2.5 million tokens`."""
-    if figures.checked_tokens:
-        return f"{rounded(figures.checked_tokens)} tokens"
-    return f"{rounded(figures.checked)} examples" if figures.checked else "0"
+    return _work(figures.checked, figures.checked_tokens)
+
+
+def in_model(figures: Figures) -> str:
+    return _work(figures.in_model, figures.in_model_tokens)
+
+
+def _work(examples: int, tokens: int) -> str:
+    if tokens:
+        return f"{rounded(tokens)} tokens"
+    return f"{rounded(examples)} examples" if examples else "0"
+
+
+def training_time(row: CreditRow) -> str:
+    """Format a member's training time. One that trained with the server alone has only that as a witness."""
+    if row.total.in_model and row.unconfirmed_s > row.total.training_s:
+        return f"{human_seconds(row.total.training_s + row.unconfirmed_s)}, unconfirmed"
+    return human_seconds(row.total.training_s)
 
 
 def rounded(count: int) -> str:

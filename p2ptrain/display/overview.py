@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 from p2ptrain.control.overview import Overview, SwarmScore
 from p2ptrain.display.formatting import human_seconds
-from p2ptrain.display.progress import quality
+from p2ptrain.display.progress import ago, quality
 from p2ptrain.protocol.caveats import kinds_of, sentences_of
 from p2ptrain.protocol.types import plural
 
@@ -36,11 +36,17 @@ def date(time: float) -> str:
     return f"{datetime.fromtimestamp(time, UTC):%d %b %Y, %H:%M} UTC"
 
 
-def score(view: Overview) -> str:
-    """Describe the score, as in `loss 2.836, perplexity 17.0 on test data`; empty without one."""
+def score(view: Overview, now: float | None = None) -> str:
+    """Describe the score, as in `loss 2.836, perplexity 17.0 on test data`; empty without one.
+
+    With `now`, a Unix time, an old score of a run that goes on has its age.
+    """
     if (found := view.score) is None:
         return ""
-    return f"{quality(found.loss, found.accuracy, is_text=view.is_text)} on {measured_on(found)}"
+    figures = quality(found.loss, found.accuracy, is_text=view.is_text)
+    age = ago(found.time, now) if now and view.ended is None else ""
+    note = "before the latest files were added" if view.added else age
+    return f"{figures} on {measured_on(found)}" + (f" ({note})" if note else "")
 
 
 def measured_on(found: SwarmScore) -> str:
@@ -55,8 +61,8 @@ def caveats(view: Overview, own: Sequence[str] = ()) -> list[str]:
     return [*own, *sentences_of(one for one in view.caveats if one not in kinds_of(own))]
 
 
-def rows(view: Overview) -> list[tuple[str, str]]:
+def rows(view: Overview, now: float | None = None) -> list[tuple[str, str]]:
     """Return the state, the score and its caveats, each with its label."""
-    found = [("state", state(view)), ("result" if view.ended else "score", score(view))]
+    found = [("state", state(view)), ("result" if view.ended else "score", score(view, now))]
     found += [("caveat", one) for one in caveats(view)]
     return [(label, text) for label, text in found if text]

@@ -1,9 +1,11 @@
 """Describes how far a run has come, its loss and the age of both, for every front end."""
 
 import math
+import re
 from datetime import datetime, timedelta
 
 from p2ptrain.control.api import Progress, Status
+from p2ptrain.control.overview import Pace
 from p2ptrain.display.formatting import human_seconds, number, percent, rounded
 
 TEXT_TASKS = ("text", "shakespeare")
@@ -86,13 +88,18 @@ def sentence(progress: Progress, now: float) -> str:
     if not (text := done(progress)) or progress.is_finished:
         return text
     if progress.ends is not None:
-        local = datetime.fromtimestamp(now)
-        return f"{text}, ends {end(progress.ends, local)}{_basis(progress, local)}"
+        return f"{text}, {ending(progress, datetime.fromtimestamp(now))}"
     last = ago(progress.advanced, now)
     return f"{text}, last advanced {last}" if last else text
 
 
-def _basis(progress: Progress, now: datetime) -> str:
+def ending(progress: Progress | Pace, now: datetime) -> str:
+    """Say when the run ends and what that goes by, in the zone of `now`."""
+    assert progress.ends is not None
+    return f"ends {end(progress.ends, now)}{basis(progress, now)}"
+
+
+def basis(progress: Progress | Pace, now: datetime) -> str:
     """Say what the end goes by, with a leading space; empty if that is not stated."""
     hours = f"at the planned {progress.planned_hours:g} h a day"
     if progress.ends_in_hours is not None:
@@ -104,6 +111,11 @@ def _basis(progress: Progress, now: datetime) -> str:
         "plan": " by the plan",
         "date": " as the founder has set",
     }.get(progress.ends_by, "")
+
+
+def in_utc(text: str) -> str:
+    """Mark the times of day in a text, for readers in other zones."""
+    return re.sub(r"\d\d:\d\d", r"\g<0> UTC", text)
 
 
 def ago(time: float | None, now: float) -> str:

@@ -6,6 +6,7 @@ from p2ptrain.control.api import Status
 from p2ptrain.control.run import Member
 from p2ptrain.coordination.delivery import ADVICE
 from p2ptrain.display.formatting import rounded
+from p2ptrain.display.names import label
 from p2ptrain.display.progress import sample_age
 
 FAILING = "failing"
@@ -39,6 +40,7 @@ STATES = {
     "helping": State("helping", "does not train"),
     "serving": State("server"),
     "finished": State("finished"),
+    "removed": State("removed"),
 }
 """By the code that members send. Later versions may add codes."""
 
@@ -49,14 +51,19 @@ def members(status: Status) -> tuple[Member, ...]:
 
 
 def name_of(member: Member) -> str:
-    return member.name or member.peer[:8]
+    return label(member.name, member.peer)
+
+
+def names_by_id(status: Status) -> dict[str, str]:
+    """Return the name of each member, this one's too."""
+    found = {one.peer: one.name for one in status.node.peers if one.name}
+    found |= {one.peer: one.name for one in members(status) if one.name}
+    return found | {status.peer: status.name}
 
 
 def names(status: Status) -> dict[str, str]:
-    """Return the name of each member by its short id, this one's too."""
-    found = {one.short: one.name for one in status.node.peers if one.name}
-    found |= {one.peer[:8]: one.name for one in members(status) if one.name}
-    return found | {status.peer[:8]: status.name}
+    """Return the names by short id."""
+    return {peer[:8]: name for peer, name in names_by_id(status).items()}
 
 
 def state_of(member: Member) -> State:

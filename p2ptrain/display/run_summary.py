@@ -13,7 +13,8 @@ from p2ptrain.control.run import Account
 from p2ptrain.display import claims, history, overview, progress, scorecard
 from p2ptrain.display import roster as display_roster
 from p2ptrain.display import scores as display_scores
-from p2ptrain.display.formatting import clock
+from p2ptrain.display.formatting import clock, number
+from p2ptrain.display.names import label
 from p2ptrain.node.lifecycle import NodeView, PeerView
 from p2ptrain.protocol.types import plural
 
@@ -65,13 +66,21 @@ def _delivery(status: Status, account: Account, now: float) -> str:
         return "Your chats are in the model" if is_in else "Your chats go into the model once they are learnt"
     if status.result and status.result.solved_from and not node.step:
         return "Your pictures are in the head" if node.samples else "You have not trained yet"
+    if average := account.average:
+        partner = label(display_roster.names_by_id(status).get(average.peer), average.peer)
+        losses = f"loss {number(average.before)} before, {number(average.after)} after"
+        return f"You averaged with {partner} {_age(average.time, now)}: {losses}"
     if account.delivered is None:
         return "Your work has not reached the others yet" if node.step else "You have not trained yet"
-    age = progress.ago(account.delivered, now) or f"{max(1, round(now - account.delivered))} s ago"
+    age = _age(account.delivered, now)
     if not account.keeps_history:
         return f"You exchanged weights {age}"
     last = "last " if _is_cut_off(status) or account.members[0].state != "training" else ""
     return f"Your work {last}reached {'the server' if account.reached_server else 'the others'} {age}"
+
+
+def _age(time: float, now: float) -> str:
+    return progress.ago(time, now) or f"{max(1, round(now - time))} s ago"
 
 
 def activity(status: Status) -> str:
@@ -83,7 +92,7 @@ def move(member: NodeView | PeerView, strategy: str, names: Mapping[str, str]) -
     """Describe a member's last jump to other weights. `names` are those of `display_roster.names`."""
     if not member.adopted_from:
         return member.last_move
-    source = names.get(member.adopted_from, member.adopted_from)
+    source = label(names.get(member.adopted_from), member.adopted_from)
     return adoption(source, strategy) + member.last_move.removeprefix("adopted")
 
 
@@ -175,6 +184,8 @@ def _pause(status: Status, now: float) -> Notice:
     policy = status.manners
     text = policy.sentence or status.node.reason
     roster = display_roster.members(status)
+    if roster and roster[0].state == "removed":
+        return Notice(text)
     if roster and roster[0].state == "unagreed":
         return Notice(text, "agree")
     try:

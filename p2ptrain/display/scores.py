@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import msgspec
 
 from p2ptrain.control.api import Point, ResultView, Status
+from p2ptrain.control.overview import SwarmScore
 from p2ptrain.coordination.chat_steps import Unseen
 from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.display.formatting import number, percent
@@ -32,6 +33,13 @@ def own(status: Status, token_bytes: float = 0.0) -> str:
     if node.chats is not None:
         return f"{whose}: {on_chats(node.loss, node.accuracy)}"
     return f"{whose}: {quality(node.loss, node.accuracy, is_text=is_text, token_bytes=token_bytes)}"
+
+
+def swarms(status: Status) -> SwarmScore | None:
+    """Return the score that a member's screens lead with. None if they have its own, or its result's."""
+    node, view = status.node, status.overview
+    has_own = node.test_loss is not None or (node.has_own_data and node.loss is not None and bool(node.peers))
+    return None if view is None or has_own or node.chats is not None else view.score
 
 
 def is_on_trained(status: Status) -> bool:

@@ -12,6 +12,7 @@ from p2ptrain.membership.credit.collector import (
     ReceiptBook,
     SavedCredit,
 )
+from p2ptrain.membership.credit.model_work import ModelWork
 from p2ptrain.membership.credit.records import (
     BOOTSTRAP_BYTES_MAX,
     CreditCodec,
@@ -46,11 +47,13 @@ def read_checked[T](path: Path, kind: type[T]) -> T:
 class CreditFiles:
     """The file `credit` holds this node's receipts, and `credit-records` all members' records.
 
+    `credit-work` has their work in the model.
     A file that cannot be read counts as empty, after a call to `warn`: members have copies.
     """
 
     def __init__(self, folder: SwarmFolder, identity: Identity, warn: Callable[[str], None]) -> None:
         self._own, self._table, self._warn = folder.path / "credit", folder.path / "credit-records", warn
+        self._work = folder.path / "credit-work"
         membership = folder.membership()
         self._root = membership.root
         verify = SwarmVerifier(self._root, lambda _: False).verify
@@ -62,6 +65,12 @@ class CreditFiles:
 
     def records(self) -> list[StoredRecord]:
         return self._load(self._table, lambda: read_checked(self._table, list[StoredRecord])) or []
+
+    def model_work(self) -> ModelWork:
+        return self._load(self._work, lambda: read_checked(self._work, ModelWork)) or ModelWork()
+
+    def save_model_work(self, work: ModelWork) -> None:
+        write_checked(self._work, work)
 
     def save_book(self, book: ReceiptBook) -> None:
         write_checked(self._own, book.saved)

@@ -29,6 +29,9 @@ from p2ptrain.trainer.process.attach import TASK
 
 VARIABLE = "P2PTRAIN_HOME"
 
+BOOTSTRAP_FILE = "bootstrap.json"
+"""Has the options of a server, while that is what ran last in a home."""
+
 
 class Home:
     """The folder of one node. Every daemon has its own."""

@@ -6,7 +6,7 @@ withdrawn       exists while this member gives no summary; only commands write i
 """
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -36,11 +36,6 @@ def is_withdrawn(folder: SwarmFolder) -> bool:
 
 def set_withdrawn(folder: SwarmFolder, withdraws: bool) -> None:
     durable.mark(folder.path / WITHDRAWN, withdraws)
-
-
-def is_void(signed: SignedEntry, is_revoked: Callable[[PeerId], bool]) -> bool:
-    """Return whether the author is revoked, or the member that admitted it."""
-    return is_revoked(signed.member.peer) or bool(signed.member.issuer and is_revoked(signed.member.issuer))
 
 
 def in_stage(signed: SignedEntry, stage: int) -> Entry:

@@ -10,6 +10,8 @@ root, issuer      keys, on the founder's computer
 invites           issued invites, on the founder's computer
 state             the state signed by the root key, see `net/admission/swarm_state.py`
 state.base        the state before the founder's provisional decisions, see `decisions.py`
+removal           the signed notice that this member was removed, see `net/admission/revocations.py`
+revoked-names     what the members were called that this computer has removed
 admissions        the members that this node admitted
 claim             this node's issuer invite, until the founder confirms it
 servers           the servers that the founder pairs with, see `servers.py`
@@ -59,6 +61,7 @@ from p2ptrain.migrations import folder as migration
 from p2ptrain.migrations.manifest import of_stage, read_manifest
 from p2ptrain.net.admission.admitting import Admission, AdmissionBook, Welcome, decode_book
 from p2ptrain.net.admission.invite import Invite, decode_invite
+from p2ptrain.net.admission.revocations import Revocations, read_revocations
 from p2ptrain.net.admission.succession import OwnerVote, VoteTally, decode_votes
 from p2ptrain.net.admission.swarm_state import SwarmState, read_state
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root, decode_standby
@@ -74,13 +77,14 @@ from p2ptrain.protocol.errors import (
 )
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.signed_envelope import sender_of
-from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean, peer_from_text, peer_text, short
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean
 from p2ptrain.system import durable
 
 VOTES, OWN_VOTES = "votes", "own-votes"
 """The daemon writes the first file and commands the second, so that neither loses the other's votes."""
 
 INVENTORY = "inventory"
+REMOVAL = "removal"
 
 FOUNDER_HINT = "run this on the computer that created the swarm"
 PORT_FIRST = 10_000
@@ -299,28 +303,18 @@ class SwarmFolder:
             names = " or ".join(map(str, paths))
             raise ConfigError(f"{names} is damaged", "delete it: other members will send it again") from None
 
+    def told_revocations(self) -> Revocations:
+        """Read the list by which this member has learnt of its removal. Members send a lost one again."""
+        with contextlib.suppress(OSError, RemoteProtocolError):
+            return read_revocations(self.membership().root_key, read_private(self.path / REMOVAL))
+        return Revocations()
+
+    def revocations(self) -> Revocations:
+        return self.tally().revocations(self.told_revocations())
+
     def revoked(self) -> frozenset[PeerId]:
         """Return the members that the founder or the owners have revoked."""
-        return self.swarm_state().revoked | self.tally().revoked
-
-    def find_member(self, text: str) -> PeerId:
-        """Return the known peer with this id prefix. Raise ConfigError if there is no unique match."""
-        known = set(self.admitted().members)
-        known |= {peer_text(sender_of(raw)) for raw in self.contacts()}
-        known |= {peer_text(peer) for peer in (*self.revoked(), *self.tally().owners)}
-        found = sorted(one for one in known if text and one.startswith(text.lower()))
-        if len(found) == 1:
-            return peer_from_text(found[0])
-        if found:
-            shown = ", ".join(one[:12] for one in found[:8])
-            raise ConfigError(
-                f"more than one member's id begins with `{text}`: {shown}", "use a longer prefix"
-            )
-        try:
-            return peer_from_text(text.lower())
-        except ValueError:
-            others = ", ".join(sorted(short(peer_from_text(one)) for one in known)[:16])
-            raise ConfigError(f"no member's id begins with `{text}`", f"known members: {others}") from None
+        return self.revocations().revoked
 
     def claim(self) -> Invite | None:
         """Read this node's issuer invite, if the founder has not confirmed it yet."""
@@ -383,6 +377,9 @@ class SwarmFolder:
 
     def save_admitted(self, book: AdmissionBook) -> None:
         durable.write(self.path / "admissions", book.encode())
+
+    def save_removal(self, raw: bytes) -> None:
+        durable.write(self.path / REMOVAL, raw)
 
     def save_issuer(self, issuer: Issuer) -> None:
         durable.write(self.path / "issuer", issuer.encode())
@@ -547,7 +544,8 @@ class Swarms:
         if welcome.state:
             with contextlib.suppress(ConfigError):  # a damaged file is reported when it is needed
                 folder.save_state(welcome.state)
-        folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
+        me = welcome.membership.member.peer  # a member that joins again is introduced to itself
+        folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts if sender_of(raw) != me})
         furnish(folder)
         try:
             folder.record()

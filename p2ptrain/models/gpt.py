@@ -146,7 +146,8 @@ def drawn(
             else:  # a wrapper must be called as a whole
                 logits = net(torch.tensor([text[first:]], device=device))[0, -1]
             best = logits.float().cpu().topk(min(top_k or len(logits), len(logits)))
-            text.append(int(best.indices[(best.values / temperature).softmax(0).multinomial(1)]))
+            place = (best.values / temperature).softmax(0).multinomial(1) if temperature else 0
+            text.append(int(best.indices[place]))
             yield text[-1]
 
 

@@ -5,9 +5,10 @@ Each path is sent behind the protocol's number; see `channel.versions`.
 GET  /ws                    messages in both directions; `?instead` replaces a relayed connection
 GET  /blob/{id}[/chunks]    weights and their chunk hashes, see `blobs`
 GET  /flow/{name}           a byte stream, see `streams`
-POST /join, /knock          admission, the only routes open to non-members; see `members`
-POST /admit, /renew         forwarded join requests and renewals, see `members.join`
-GET, PUT /state             the root's signed decisions, see `members.state_gossip`
+POST /join, /knock          admission, open to non-members; see `admission`
+POST, PUT /removal          tells a removed member so; the only other route open to non-members
+POST /admit, /renew         forwarded join requests and renewals, see `admission.join`
+GET, PUT /state             the root's signed decisions, see `admission.state_gossip`
 POST, PUT /dial-back        reachability check, see `reach.dial_back`
 GET, PUT /speed             see `speed_test`
 GET  /where                 the caller's observed address, see `reach._observed_address`
@@ -46,7 +47,17 @@ from p2ptrain.net.channel.throttle import Throttle
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach import firewall
-from p2ptrain.net.reach.client import CONNECTION_ERRORS, DIAL_S, Headers, PeerClient, PendingResponse, explain
+from p2ptrain.net.reach.client import (
+    CONNECTION_ERRORS,
+    DIAL_S,
+    Headers,
+    HttpReply,
+    PeerClient,
+    PendingResponse,
+    ask_once,
+    explain,
+)
+from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.reach.dial_back import DialBack
 from p2ptrain.net.reach.identify import identify, stalls
 from p2ptrain.net.reach.keep_alive import ALIVE_PATH, KeepAlive
@@ -94,7 +105,7 @@ class Transport:
         reception: handles join requests on an issuer.
         routes: additional HTTP routes for members.
         refused: whether a peer is refused; checked on every handshake and request.
-        distrusted: whether the certificates a member issued are void.
+        void: whether a certificate has fallen with its issuer.
         allow: which addresses may be dialled.
         bandwidth: limits on transfers of weights; unlimited by default.
         relay: limits on relaying for other peers; None disables relaying.
@@ -116,7 +127,7 @@ class Transport:
         reception: JoinServer | None = None,
         routes: Iterable[web.RouteDef] = (),
         refused: Callable[[PeerId], bool] = lambda _: False,
-        distrusted: Callable[[PeerId], bool] = lambda _: False,
+        void: tls.CertificateTest = lambda _: False,
         allow: AddressFilter = is_dialable,
         heartbeat_s: Seconds = HEARTBEAT_S,
         bandwidth: Bandwidth | None = None,
@@ -135,10 +146,10 @@ class Transport:
         new_addresses = Buckets(NEW_ADDRESSES_PER_S, NEW_ADDRESSES_BURST, limits.PEERS_MAX)
         self._book = AddressBook(allow, lambda peer: new_addresses.take(peer, loop_time()))
         self._sockets = Sockets()
-        self._context = tls.client_context(identity, membership, refused, distrusted)
+        self._context = tls.client_context(identity, membership, refused, void)
         self.client = PeerClient(self._book, self._context, refused, self._sockets.add)
         admits = reception is not None and reception.admits
-        self._server = tls.server_context(identity, membership, refused, distrusted, admits=admits)
+        self._server = tls.server_context(identity, membership, refused, void, admits=admits)
         self._pool = LinkPool(events, self.traffic)
         self._pending = PendingFrames()
         rng = random.Random(identity.peer)
@@ -372,6 +383,13 @@ class Transport:
         if self._leaving:
             raise UnreachableError("this computer is leaving")
         return self.client.request(method, peer, path, headers, data)
+
+    async def ask_as_stranger(
+        self, method: str, peer: PeerId, path: str, data: bytes, bytes_max: int
+    ) -> HttpReply:
+        """Send a small request directly, and without a certificate. The caller sets the timeout."""
+        connector = PeerConnector(self._book, tls.joining_context())
+        return await ask_once(connector, peer, path, bytes_max, data, method)
 
     def address_changed(self) -> None:
         """Handle a change of network: relayed peers may now be reachable directly."""

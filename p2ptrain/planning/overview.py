@@ -5,12 +5,15 @@ Anyone may read all of it, so it has no names of columns, classes or files.
 
 import re
 
-from p2ptrain.control.overview import Outcome, Overview, State, SwarmScore
+from msgspec.structs import replace
+
+from p2ptrain.control.overview import Outcome, Overview, Pace, State, SwarmScore
 from p2ptrain.control.run import Account, Progress
 from p2ptrain.display import curve
 from p2ptrain.display.formatting import human_bytes, in_hours, rounded
-from p2ptrain.display.progress import TEXT_TASKS
+from p2ptrain.display.progress import TEXT_TASKS, ending, in_utc
 from p2ptrain.home.config import Config, stays_awake
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.planning.costs import Costs
 from p2ptrain.planning.group import GroupCosts
 from p2ptrain.planning.needs import needs_of
@@ -21,6 +24,9 @@ from p2ptrain.trainer.data.folders import HUB_PREFIX
 Rows = list[tuple[str, str]]
 
 TEXT_CHARS_MAX = 300
+STEP_S_MAX, TIME_MAX = 1e6, 2.0**34
+
+MEMBERS_COMPUTERS = "the members' computers"
 
 DATA_SETS = {
     "cifar10": ("a classifier of small photos", "CIFAR-10"),
@@ -70,7 +76,19 @@ def overview_of(
         began=began,
         ended=outcome.score.time if outcome else None,
         model="none" if not manifest.has_common_model else "server" if is_kept else "members",
+        pace=_pace(run) if run else None,
     )
+
+
+def _pace(run: Progress) -> Pace | None:
+    has_end = run.ends is not None and (run.ends_by != "plan" or bool(run.surplus_tokens))
+    if not (has_end or run.step_s):
+        return None
+    pace = Pace(step_s=min(run.step_s, STEP_S_MAX), planned_hours=run.planned_hours)
+    if run.ends is None or not has_end:
+        return pace
+    later = run.ends_in_hours and min(run.ends_in_hours, TIME_MAX)
+    return replace(pace, ends=min(run.ends, TIME_MAX), ends_by=run.ends_by, ends_in_hours=later)
 
 
 def _state(outcome: Outcome | None, run: Progress | None, training: int, *, has_score: bool) -> State:
@@ -126,18 +144,29 @@ def hub_sources(manifest: Manifest) -> list[str]:
 # -- what it costs ---------------------------------------------------------------------------------------
 
 
-def costs(manifest: Manifest, config: Config, traffic_text: str = "") -> Rows:
-    """Say what taking part costs a member with these settings. `traffic_text` replaces the usual words."""
+def costs(manifest: Manifest, config: Config, pace: Pace | None, traffic_text: str = "") -> Rows:
+    """Say what taking part costs a member with these settings.
+
+    `traffic_text` replaces the usual words where the plan does not bound the traffic.
+    """
     limits = config.limits
-    sent = traffic_text or traffic(manifest) or daily_traffic(manifest, config)
+    sent = traffic(at_pace(manifest, pace)) or traffic_text or daily_traffic(manifest, config)
     if limits.per_day:
         sent = f"at most {limits.per_day} a day"
     elif config.network.relay:
         sent += f"; relays {f'up to {limits.relay_per_day} a day' if limits.relay_per_day else 'any amount'}"
     duty = min(limits.duty, limits.in_use.duty)
     awake = ", which stays awake" if stays_awake(config, manifest) else ""
-    planned = [("time", time(manifest)), ("needs", needs(manifest, limits.data))] if manifest.plan else []
+    planned = [("time", time(manifest, pace))] if manifest.plan or (pace and pace.ends) else []
+    planned += [("needs", needs(manifest, limits.data))] if manifest.plan else []
     return [*planned, ("computing", f"at most {duty} while you use this computer{awake}"), ("traffic", sent)]
+
+
+def at_pace(manifest: Manifest, pace: Pace | None) -> Manifest:
+    """Put the members' measured step in place of the planned one. Slower members exchange more often."""
+    if manifest.plan is None or pace is None or not pace.step_s:
+        return manifest
+    return replace(manifest, plan=replace(manifest.plan, step_s=pace.step_s, device=MEMBERS_COMPUTERS))
 
 
 def seen(name: str, *, has_page: bool, is_open: bool) -> Rows:
@@ -170,19 +199,23 @@ def daily_traffic(manifest: Manifest, config: Config) -> str:
     return f"about {budget} of weights a day at most" if budget else "weights without a limit"
 
 
-def time(manifest: Manifest) -> str:
-    """Say how long a planned run takes."""
+def time(manifest: Manifest, pace: Pace | None = None) -> str:
+    """Say when the run ends, as `status` does. Until that is measured, say what the plan assumes."""
+    if pace is not None and pace.ends is not None:
+        return in_utc(ending(pace, wall_clock()))
+    manifest = at_pace(manifest, pace)
     assert manifest.plan is not None
     plan = manifest.plan
+    device = clean(plan.device)
     if is_group(manifest):
         group = GroupCosts(manifest)
         who = f"{plan.people} people" if plan.people > 1 else "one person"
         if group.days <= 1:
-            return f"about {in_hours(3600 * group.days * plan.hours)} for {who}"
-        return f"{plural(group.whole_days, 'day')} of {plan.hours:g} h for {who}"
+            return f"about {in_hours(3600 * group.days * plan.hours)} for {who}, on {device}"
+        return f"{plural(group.whole_days, 'day')} of {plan.hours:g} h for {who}, on {device}"
     if seconds := Costs(manifest).seconds(1):
         how = "at most" if manifest.combines_adapters and not manifest.steps else "about"
-        return f"{how} {in_hours(seconds)} on {clean(plan.device)}"
+        return f"{how} {in_hours(seconds)} on {device}"
     return "until the loss stops falling"
 
 

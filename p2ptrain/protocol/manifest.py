@@ -34,7 +34,7 @@ class Dates(Struct, frozen=True):
     """The dates of a run that was planned from people and days. More people then train more tokens.
 
     begins, ends: Unix times. The end is that of the last day's hours.
-    tokens: the goal that those days give. Once the founder has set another, the dates no longer count.
+    tokens: the goal that those days give. If the founder sets another without a date, they no longer count.
     tokens_max: the most that the text bears.
     """
 
@@ -190,6 +190,9 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def dates(self) -> Dates | None:
         """The dates that the run keeps however many come; None if more members end it sooner."""
         dates = self.plan.dates if self.plan and self.has_history else None
+        if dates and self.ends_at and self.tokens:  # the founder has moved the end
+            most = max(dates.tokens_max, self.tokens)
+            return Dates(dates.begins, self.ends_at, self.tokens, most)
         return dates if dates and dates.tokens == self.tokens else None
 
     @property

@@ -17,6 +17,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.trainer.losses import smoothed
 from p2ptrain.trainer.recipe import Recipe
+from p2ptrain.trainer.sampling import temperature
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights.evaluate import evaluating
 
@@ -157,7 +158,7 @@ def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
     if not len(tokens):
         tokens = vocabulary.encode("\n")
     with evaluating(net):
-        added = list(drawn(net, tokens.tolist(), cfg.context, SAMPLE_LENGTH))
+        added = list(drawn(net, tokens.tolist(), cfg.context, SAMPLE_LENGTH, temperature()))
     return vocabulary.decode(torch.cat([tokens, torch.tensor(added)]))
 
 

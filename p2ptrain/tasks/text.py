@@ -216,7 +216,7 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
         prompt = TURN
     new = list[int]()
     tokens = tokenizer.encode(asked).ids
-    for token in drawn(net, tokens, cfg.context, sampling.NEW_TOKENS, sampling.TEMPERATURE, sampling.TOP_K):
+    for token in drawn(net, tokens, cfg.context, sampling.NEW_TOKENS, sampling.temperature(), sampling.TOP_K):
         new.append(token)
         if len(new) > 1 and not token:  # it ends a document
             break

@@ -62,10 +62,12 @@ _BRIEF_EXAMPLES_MIN = 8
 class ModelCard(Struct, frozen=True, kw_only=True):
     """The model card of a weights file. Keys are only ever added. None means unknown.
 
-    settings: overrides of the task's defaults. loss, error, accuracy: on the test data.
+    settings: overrides of the task's defaults. loss, error, accuracy: on the data in `measured_on`.
     is_personal, caveats, answers, metrics: see `Evaluation`.
     data_licence: the data's terms, which matter when sharing the weights.
     weights: whether they are a swarm's last or its best, in words.
+    measured_on: such as `test data`; empty without a score.
+    members: the computers that have trained.
     origin: tells this swarm's exports from those of another with the same name.
     """
 
@@ -96,6 +98,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     answers: float | None = None
     metrics: dict[str, float] = {}
     origin: str = ""
+    measured_on: str = ""
 
 
 @dataclass

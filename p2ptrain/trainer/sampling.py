@@ -3,6 +3,7 @@
 import re
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 import msgspec
@@ -13,17 +14,26 @@ from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import TURN
 from p2ptrain.trainer import window
 from p2ptrain.trainer.interruption import interruptible
-from p2ptrain.trainer.process.messages import IMAGES_MAX, SampleReply
+from p2ptrain.trainer.process.messages import IMAGES_MAX, SampleReply, SampleRequest
 from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.weights.evaluate import evaluating
 
 NEW_TOKENS = 80
 TEMPERATURE, TOP_K = 0.8, 40
 
+chosen_temperature: ContextVar[float | None] = ContextVar("temperature", default=None)
+"""A task's `sample` takes only a prompt, so `try --temperature` reaches it this way."""
+
 USUAL_CONTEXT = 1024
 """For a model that states none."""
 
 SAMPLE_CHARS_MAX = 100_000
+
+
+def temperature() -> float:
+    """Return the temperature for this sample. With 0, each token is the likeliest."""
+    chosen = chosen_temperature.get()
+    return TEMPERATURE if chosen is None else chosen
 
 
 def messages_of(prompt: str) -> list[dict[str, Any]]:
@@ -65,9 +75,8 @@ def _reply_to(net: Any, begin: list[int], tokens: list[int], end: int | None, le
             attention_mask=torch.ones_like(seen),
             max_new_tokens=count,
             min_new_tokens=min(count, max(0, least - len(new))),
-            do_sample=True,
-            temperature=TEMPERATURE,
-            top_k=TOP_K,
+            do_sample=temperature() > 0,
+            **({"temperature": temperature(), "top_k": TOP_K} if temperature() else {}),
             use_cache=True,
             pad_token_id=end,
             eos_token_id=stops or None,
@@ -114,11 +123,11 @@ def gallery_reply(task: Task, cfg: Any, net: nn.Module, step: int) -> SampleRepl
         return SampleReply(0, reason=error.message, hint=error.hint)
 
 
-def sample_reply(show: Callable[[str], tuple[int, str]], prompt: str) -> SampleReply:
-    """Reply to a `SampleRequest`."""
+def sample_reply(show: Callable[[str], tuple[int, str]], request: SampleRequest) -> SampleReply:
     began = time.perf_counter()
     try:
-        step, text = show(prompt)
+        with chosen_temperature.set(request.temperature):
+            step, text = show(request.prompt)
     except P2PTrainError as error:
         return SampleReply(0, reason=error.message, hint=error.hint)
     return SampleReply(step, text[:SAMPLE_CHARS_MAX], seconds=time.perf_counter() - began)

@@ -15,7 +15,6 @@ from textual.screen import Screen
 
 from p2ptrain.control.api import Frame, Point
 from p2ptrain.display import roster, run_summary
-from p2ptrain.display.progress import progress_of
 from p2ptrain.protocol.errors import ControlError
 from p2ptrain.tui import layouts
 from p2ptrain.tui.connection import CommandCall, DaemonCall, Disconnected, Node, ViewModel, live
@@ -89,7 +88,7 @@ class Top(App[None]):
         ),
         Binding("question_mark,f1", "keys", "Keys", key_display="?", tooltip="List this screen's keys"),
         Binding("q", "quit", "Quit", tooltip="Close this view; training continues"),
-        Binding("F", "finish", "Finish", tooltip="End the run early"),
+        Binding("F", "finish", "Finish", tooltip="End the run soon, or by a date"),
         Binding("R", "restore", "Restore", tooltip="Go back to an earlier snapshot"),
         Binding("exclamation_mark", "warnings", "Warnings", show=False, key_display="!", tooltip="List them"),
         Binding("ctrl+c", "quit", show=False, priority=True),  # in dialogs too
@@ -275,7 +274,7 @@ class Top(App[None]):
             return True
         if status is None or status.account is None or not status.account.is_founder:
             return False
-        return status.account.keeps_history if action == "restore" else progress_of(status).is_joint
+        return status.account.keeps_history or action == "finish"
 
     def action_pause(self) -> None:
         model = self._model

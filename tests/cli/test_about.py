@@ -3,6 +3,7 @@
 import errno
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 from functools import partial
@@ -105,6 +106,28 @@ def test_update_prints_the_command_in_a_script_and_asks_in_a_terminal(
     assert not made.exists()
     assert home.call("update", "--yes").code == 0
     assert made.exists() != IS_WINDOWS, "Windows cannot replace a program that runs"
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
+def test_the_check_says_yes_or_no(home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def git(*words: object) -> None:
+        who = "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"
+        subprocess.run(["git", *who, *map(str, words)], check=True, capture_output=True)
+
+    source, clone = tmp_path / "source", tmp_path / "clone"
+    git("init", source)
+    git("-C", source, "commit", "--allow-empty", "-m", "first")
+    git("clone", source, clone)
+    (clone / "pyproject.toml").touch()
+    monkeypatch.setattr(update, "installation", lambda: updating.installation(tmp_path, clone / "p2ptrain"))
+    monkeypatch.setattr(updating, "build", lambda *_: "the same")
+    assert home.call("update", "--check").out == "p2ptrain is up to date\n"
+    git("-C", source, "commit", "--allow-empty", "-m", "second")
+    assert home.call("update", "--check").out.startswith("a newer version is available")
+    git("-C", clone, "pull")
+    assert home.call("update", "--check").out == "p2ptrain is up to date\n"
+    monkeypatch.setattr(updating, "build", lambda *package: str(package))  # pulled, but not installed
+    assert home.call("update", "--check").out.startswith("a newer version is available")
 
 
 def test_a_failed_update_is_reported(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

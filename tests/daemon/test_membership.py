@@ -4,19 +4,16 @@ import zipfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import aiohttp
 import pytest
 
-from p2ptrain.daemon.peers.membership import REMEMBERED_MAX, REVOKED, IssuerRole, Rejections
+from p2ptrain.daemon.peers.membership import IssuerRole
 from p2ptrain.daemon.public.stewardship import Stewardship
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.net.admission.swarm_state import SwarmState
-from p2ptrain.net.reach.client import explain
 from p2ptrain.net.trust.authority import Issuer
 from p2ptrain.net.trust.certificates import Role, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until
 
@@ -90,42 +87,3 @@ def test_a_backup_with_damaged_compression_is_refused(homes: MakeHome, tmp_path:
     data[data.index(b".pem") + 4] = 0xFF
     file.write_bytes(data)
     assert "not a p2ptrain backup" in home.call("identity", "restore", file).err
-
-
-ONE, TWO = PeerId(bytes(32)), PeerId(b"x" * 32)
-
-
-def test_an_ordinary_disconnect_is_not_a_rejection() -> None:
-    rejections = Rejections()
-    for reason in ("no answer", "the connection was lost", "the peer closed the connection: left"):
-        rejections.on_disconnect(ONE, reason)
-    assert rejections.summary == ""
-
-
-@pytest.mark.parametrize("error", [aiohttp.ServerDisconnectedError(), 403], ids=["in TLS", "in HTTP"])
-def test_refused_handshakes_are_counted_by_member(error: aiohttp.ClientError | int) -> None:
-    """The reasons come from the dialling code."""
-    if isinstance(error, int):
-        error = aiohttp.WSServerHandshakeError(None, (), status=error)  # type: ignore[arg-type]
-    rejections = Rejections()
-    for _ in range(3):
-        rejections.on_disconnect(ONE, explain(error))
-    assert "a member refused" in rejections.summary
-    rejections.on_disconnect(TWO, explain(error))
-    assert "2 members" in rejections.summary
-
-
-def test_a_claimed_revocation_is_attributed_to_a_member() -> None:
-    rejections = Rejections()
-    rejections.on_disconnect(ONE, f"the peer closed the connection: {REVOKED}")
-    rejections.on_disconnect(ONE, "the peer refused this computer")
-    assert f"a member says that {REVOKED}" in rejections.summary
-    rejections.on_connect()
-    assert rejections.summary == ""
-
-
-def test_rejections_are_bounded() -> None:
-    rejections = Rejections()
-    for number in range(10 * REMEMBERED_MAX):
-        rejections.on_disconnect(PeerId(number.to_bytes(32)), "the peer refused this computer")
-    assert f" {REMEMBERED_MAX} members" in rejections.summary

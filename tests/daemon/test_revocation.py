@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.daemon.peers.membership import REVOKED
+from p2ptrain.daemon.peers.membership import WAS_REVOKED
 from p2ptrain.net.admission.swarm_state import SwarmState, read_state
 from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome
@@ -36,16 +36,17 @@ def test_revocation_reaches_all_daemons(homes: MakeHome) -> None:
     """These checks share one test, because three daemons take seconds to start."""
     founder, good, bad = all_connected(homes)
     revoked = bad.now().peer
-    assert founder.call("swarm", "revoke", revoked[:8], "--yes").code == 0
+    assert founder.call("swarm", "revoke", bad.name.upper(), "--yes").code == 0
 
     # The revoked member is disconnected at once.
     until(lambda: connected(bad) == set(), "the revoked member is still connected")
     until(lambda: connected(founder) == {good.now().peer}, "the other members are not connected")
     until(lambda: connected(good) == {founder.now().peer}, "the other members are not connected")
-    assert REVOKED in bad.log
-    until(lambda: REVOKED in bad.now().node.reason, "the reason is not shown")
+    until(lambda: WAS_REVOKED in bad.now().node.reason, "the reason is not shown")
+    assert WAS_REVOKED in bad.log
+    bad.until(lambda status: status.node.state == "paused", "it trains on")
     assert "revoked" in bad.call("status").out
-    assert all("revoked" not in home.now().node.reason for home in (founder, good))
+    assert all("revoked" not in home.call("status").out for home in (founder, good))
 
     # The other members save and show the revocation.
     for home in (founder, good):
@@ -113,7 +114,7 @@ def test_revoking_needs_confirmation(founder: Home) -> None:
 def test_an_unknown_member_is_reported(text: str, founder: Home) -> None:
     outcome = founder.call("swarm", "revoke", text, "--yes")
     assert outcome.code == 2
-    assert "no member's id begins with" in outcome.err
+    assert "no member has the name or id" in outcome.err
     assert "fix: known members: " in outcome.err
 
 

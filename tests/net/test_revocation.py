@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from p2ptrain.net.admission import swarm_state as module
+from p2ptrain.net.admission.revocations import read_revocations
 from p2ptrain.net.admission.state_gossip import EXCHANGES_BURST, STATE_PATH, StateGossip, tag_of
 from p2ptrain.net.admission.swarm_state import (
     DELEGATES_MAX,
@@ -74,7 +75,7 @@ def test_only_newer_ones_are_taken_whatever_the_order(seed):
         kept, saved = store()
         for raw in states:
             kept.adopt(raw)
-        assert len(kept.revoked) == 8
+        assert len(kept.state.revoked) == 8
         versions = [read_state(ROOT.public_key, raw).version for raw in saved]
         assert versions == sorted(set(versions))
         assert not kept.adopt(saved[-1])
@@ -99,7 +100,7 @@ def test_a_full_disk_does_not_keep_the_revoked_in():
     kept = SwarmStateStore(ROOT.public_key, b"", save, lambda: told.append(1))
     with pytest.raises(OSError, match="No space"):
         kept.adopt(signed(SwarmState().revoke(PEERS[0])))
-    assert kept.revokes(PEERS[0])
+    assert PEERS[0] in kept.state.revoked
     assert told == [1]
 
 
@@ -158,6 +159,8 @@ def test_fields_of_newer_versions_are_passed_on_unread():
             0,
             False,
             [],
+            [],
+            b"",
             ["new"],
             {"more": 1},
         ]
@@ -165,7 +168,7 @@ def test_fields_of_newer_versions_are_passed_on_unread():
     raw = ROOT.sign(STATE_DOMAIN + data) + data
     kept, saved = store()
     assert kept.adopt(raw)
-    assert kept.revokes(PEERS[0])
+    assert PEERS[0] in kept.state.revoked
     assert saved == [raw]
 
 
@@ -187,7 +190,7 @@ def test_a_revoked_member_is_not_vouched_for():
     peer = PEERS[0]
     chain = ROOT.appoint(NOW).certify(peer, Role.MEMBER, 0, NOW).chain
     kept, _ = store()
-    verifier = SwarmVerifier(ROOT.certificate, kept.revokes)
+    verifier = SwarmVerifier(ROOT.certificate, lambda one: one in kept.state.revoked)
     assert verifier.vouch(peer, chain)
     kept.adopt(successor(b"", peer))
     assert not verifier.vouch(peer, chain)
@@ -207,7 +210,9 @@ class Party:
         self.gossip = StateGossip(self.store, lambda peer, offence, _: self.offences.append((peer, offence)))
 
     async def start(self) -> Party:
-        self.node = await self.swarm.node(routes=self.gossip.routes(), refused=self.store.revokes)
+        self.node = await self.swarm.node(
+            routes=self.gossip.routes(), refused=lambda peer: peer in self.store.state.revoked
+        )
         self.peer = self.node.peer
         self.transport = self.gossip.transport = self.node.transport
         told = self.node.events.peer_up
@@ -220,7 +225,7 @@ class Party:
         return self
 
     def _changed(self) -> None:
-        for peer in self.store.revoked:
+        for peer in self.store.state.revoked:
             self.transport.hangup(peer, "revoked")
 
     async def dial(self, other: Party) -> bool:
@@ -385,9 +390,11 @@ async def test_what_a_deputy_issued_is_good_until_it_is_revoked(swarm, parties, 
     identity = Identity.create()
     membership = swarm.by_deputy.certify(identity.peer, Role.MEMBER, 5, wall_clock())
     assert membership.member.issuer == deputy.peer
-    verifier = SwarmVerifier(swarm.root.certificate, lambda _: False, distrusted=good.store.revokes)
+    verifier = SwarmVerifier(
+        swarm.root.certificate, lambda _: False, void=lambda one: good.store.state.revocations.voids(one)
+    )
     assert verifier.vouch(identity.peer, membership.chain)
-    node = await swarm.node(distrusted=good.store.revokes)
+    node = await swarm.node(void=lambda one: good.store.state.revocations.voids(one))
     guest = await swarm.node(identity, membership)
     assert await guest.dial(node)
     await until(lambda: guest.peer in node.transport.connected)
@@ -399,6 +406,18 @@ async def test_what_a_deputy_issued_is_good_until_it_is_revoked(swarm, parties, 
     await guest.dial(node)
     await until(lambda: not guest.transport.connected)
     assert not node.transport.connected
+
+
+def test_the_revocations_are_signed_apart_from_the_rest_of_the_state():
+    state = read_state(ROOT.public_key, signed(SwarmState(about="secret").revoke(PEERS[0])))
+    raw = state.signed_revocations
+    assert read_revocations(ROOT.public_key, raw) == state.revocations
+    assert b"secret" not in raw
+    for forged in (raw.replace(PEERS[0], PEERS[1]), raw[:-1], raw[64:]):
+        with pytest.raises(RemoteProtocolError):
+            read_revocations(ROOT.public_key, forged)
+    with pytest.raises(RemoteProtocolError):
+        read_revocations(Root.create(NOW).public_key, raw)
 
 
 def test_a_deputy_may_not_appoint_others(swarm):

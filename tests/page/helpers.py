@@ -103,6 +103,10 @@ class Browser:
         assert status == 200, reply
         return json.loads(reply)["value"]
 
+    def allow_scripts(self, allows: bool) -> None:
+        command = "Emulation.setScriptExecutionDisabled"
+        self.call("/goog/cdp/execute", cmd=command, params={"value": not allows})
+
     def value(self, expression: str) -> Any:
         return self.call("/execute/sync", script=f"return {expression}", args=[])
 

@@ -163,6 +163,7 @@ def test_every_screen_has_the_same_figures_all_its_life(
     assert (program, words) == ("p2ptrain", ["export", link])
     exported = run(visitor, *words)
     assert f"loss {result}" in exported
+    assert json.loads((tmp_path / "model.json").read_bytes())["members"] == 1
     assert same_weights("model.safetensors", "founders.safetensors")
     assert number(json.loads((tmp_path / "model.json").read_bytes())["loss"]) == result
     assert not list(visitor.folder.checkpoint.iterdir())
@@ -177,11 +178,17 @@ def test_every_screen_has_the_same_figures_all_its_life(
     joined = run(latecomer, "join", link, "--yes")
     assert re.search(rf"the run has ended.* loss {result}.*`p2ptrain export`", joined)
     assert not latecomer.control.exists(), "it trains"
+    assert ("Or add your files" in browser.shown()) == (not is_text)
     latecomer.start("start", *([] if is_text else ["--data", str(swarms.table(tmp_path, 2)[2])]))
     latecomer.until(lambda it: it.node.test_loss is not None, "it does not end", PATIENCE_S)
     assert latecomer.terminate() == 0
-    assert screens.agree("the run has ended", homes=[server]) == result
-    assert browser.value("(window.states ?? new Set()).size") <= 1
+    if is_text:
+        assert screens.agree("the run has ended", homes=[server]) == result
+        assert browser.value("(window.states ?? new Set()).size") <= 1
+    else:  # the page's command now fetches a model with the latecomer's rows, which nobody has scored
+        until(lambda: "no score yet" in browser.text("#score"), "the page keeps the earlier score")
+        assert screens.on_page("the run has ended") == ""
+        assert "before the latest files were added" in run(server, "status")
     logs = (proxy.folder / "access.log").read_text() + server.log
     assert "/swarm/events" in logs
     assert "p2pt1" not in logs

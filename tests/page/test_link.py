@@ -131,10 +131,13 @@ def test_without_https_the_founder_passes_on_a_message_and_the_page_has_no_comma
     assert [one for one in COMMANDS if one.encode() in fetch(server.page_port, "/")[1]] == []
 
     run(founder, "unpublish", "--yes")
-    expect(browser, "This link has been withdrawn")
+    expect(browser, "The swarm is no longer public")
+    assert browser.value("[innerWidth, document.documentElement.scrollWidth]") == [360, 360]
     again = founder.call("publish", "--yes", "--json").json
     assert (again["licence"], again["source"]) == ("MIT", "https://example.org/p2ptrain")
     assert decode_invite(again["invite"]).key != decode_invite(invite).key
+    expect(browser, "ask whoever sent the link for the current invite")
+    assert "may still join through this page" not in browser.shown()
 
 
 def test_a_page_with_https_shows_no_command_to_whoever_comes_without(founder, server, proxy, browser):
@@ -142,6 +145,13 @@ def test_a_page_with_https_shows_no_command_to_whoever_comes_without(founder, se
     browser.call("/url", url=link.replace(proxy.url, f"http://page.test:{server.page_port}"))
     expect(browser, "It is only a place to watch")
     assert commands_in(browser) == []
+
+    browser.allow_scripts(False)
+    browser.call("/refresh")
+    assert "It is only a place to watch" in browser.shown()
+    assert commands_in(browser) == []
+    browser.call("/url", url=link)
+    assert "p2ptrain join" in commands_in(browser)
 
 
 def test_updates_reach_the_title_and_a_section_with_the_focus(founder, server, proxy, browser):

@@ -37,9 +37,9 @@ class NamedSwarm:
         self.server: Computer
         self.invite: Invite
 
-    async def found(self, strategy: str) -> None:
+    async def found(self, strategy: str, **fields: Any) -> None:
         self.founder.behind_nat = True
-        await self.swarm.found({}, period_s=30.0, task="text", strategy=strategy)
+        await self.swarm.found({}, period_s=30.0, strategy=strategy, **{"task": "text"} | fields)
         await self.pair(self.swarm.computer(trains=False))
         self.invite = await self.swarm.invite(self.founder)
 
@@ -125,13 +125,17 @@ def tell(
     seed: int = 1,
     expected: str = "\0",
     strategy: str = "gossip",
+    **fields: Any,
 ) -> None:
-    """Found the swarm and run a story. No daemon may log an error, except one that contains `expected`."""
+    """Found the swarm and run a story. No daemon may log an error, except one that contains `expected`.
+
+    `fields` are those of the manifest.
+    """
 
     async def run(swarm: PublicSwarm) -> None:
         named = NamedSwarm(swarm)
         with patch.object(socket, "getaddrinfo", named.look_up):
-            await named.found(strategy)
+            await named.found(strategy, **fields)
             await story(named)
             await asyncio.gather(*(one.stop() for one in swarm.world.up))
 

@@ -19,17 +19,18 @@ from p2ptrain.cli.common.options import (
     share_data_option,
     tokens_option,
 )
-from p2ptrain.cli.common.output import json_option, print_result, say, warn
+from p2ptrain.cli.common.output import be_brief, json_option, print_result, say, verbose_option, warn
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.coordination.averaging_rule import USUAL_STEPS
 from p2ptrain.daemon.training.trainer import local_settings
+from p2ptrain.display import brevity
 from p2ptrain.display.formatting import human_bytes, lasting, percent, table
 from p2ptrain.home.config import Config
 from p2ptrain.home.home import Home
 from p2ptrain.node.strategies import load
 from p2ptrain.operations.data.files import resolve_data_path
 from p2ptrain.operations.home import settings_or_defaults
-from p2ptrain.operations.plans import group_wishes, idle_gpu
+from p2ptrain.operations.plans import group_wishes, idle_gpu, in_brief
 from p2ptrain.operations.plans.advice import (
     CARDS_GB,
     GptEstimate,
@@ -65,6 +66,8 @@ UP, DOWN = 20e6 / 8, 100e6 / 8
 
 AMPLE_DATA = "fineweb-edu"
 
+STRATEGIES_IN_BRIEF = 3
+
 INTERVALS = {"exchange_steps", "round_steps"}
 
 
@@ -95,9 +98,12 @@ INTERVALS = {"exchange_steps", "round_steps"}
 )
 @device_option
 @json_option
+@verbose_option(is_passed=True)
 @pass_home
-def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> None:
+def advise(home: Home, /, task: str, json_file: str | None, verbose: bool, **options: Any) -> None:
     """Plan a run of the task `text`, or recommend strategies for any other TASK and explain why."""
+    if not verbose:
+        be_brief()
     allow_local_import(task)
     allow_local_import(options["strategy"] or "")
     config, is_text = settings_or_defaults(home), task == "text" and is_file_task(task)
@@ -125,15 +131,20 @@ def _rank(task: str, config: Config, options: dict[str, Any]) -> tuple[dict[str,
     settings = {} if best.strategy == "gossip" and not options["uneven"] else best.settings
     flags = [word for name, value in settings.items() for word in ("--strategy-set", f"{name}={value}")]
     command = _command(task, options, [*options["task_set"]], ["--strategy", best.strategy, *flags])
-    lines = [_format_advice(task, profile, options["step_time"] or profile.step_s, found)]
+    shown = found[:STRATEGIES_IN_BRIEF] if brevity.is_on() else found
+    lines = [_format_advice(task, profile, options["step_time"] or profile.step_s, shown)]
     if 0 < budget < (per_day := 24 * best.sent_per_hour):
         outcome = (
             "a fixed interval ignores it" if settings.keys() & INTERVALS else "exchanges slow down to fit it"
         )
         lines.append(f"That is {human_bytes(per_day)} a day, but limits.budget is {budget}: {outcome}.")
     return {"measured": profile, "advice": _plain(found), "next": command}, "\n".join(
-        [*lines, f"next: {command}"]
+        [*lines, *_more(), f"next: {command}"]
     )
+
+
+def _more() -> list[str]:
+    return [f"more: {brevity.MORE}"] if brevity.is_on() else []
 
 
 def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dict[str, Any], str]:
@@ -196,10 +207,11 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     blocks = [_format_advice("text", profile, profile.step_s, found)] if options["strategies"] else []
     if "model" not in settings:
         result["sizes"] = sizes = estimate_gpt_sizes(replace(hardware, given_step_s=None), uplink)
-        blocks += [] if options["data"] else [_format_gpt_sizes(sizes)]
+        blocks += [] if options["data"] or brevity.is_on() else [_format_gpt_sizes(sizes)]
     for base in bases:  # only its plan is printed; the JSON has both
         instead = "otherwise", f"`--set size={manifest.task_config['size']}` plans a model from scratch"
-        blocks.append("\n".join(alternatives.base_lines(base, instead)))
+        advice = alternatives.base_lines(base, instead)
+        blocks.append("\n".join([*advice[:2], advice[-1]] if brevity.is_on() else advice))
         manifest = base.manifest
         result["base"] = _base_summary(base, options)
         kept = [*line, *(["--strategy", manifest.strategy] if named else [])]
@@ -207,13 +219,17 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
         command = f"{alternatives.base_command(base, options, 'swarm create')} {shell_line(kept)}".strip()
     title = "the plan:" if options["data"] else f"the plan for plenty of text, such as {AMPLE_DATA}:"
     budget = budget_for(home, manifest)
-    lines = [
-        *founder_lines(manifest, config, options["peers"], uplink),
-        *shortfall(manifest, options),
-        *alternatives.crowd_lines(manifest, options),
-        *budget_note(manifest, config, is_set=bool(budget)),
-    ]
-    return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
+    if brevity.is_on():
+        lines = in_brief.advice_lines(manifest, config.limits.data)
+        lines += alternatives.doubts(manifest, [], options | {"with_server": True})
+    else:
+        lines = [
+            *founder_lines(manifest, config, options["peers"], uplink),
+            *shortfall(manifest, options),
+            *alternatives.crowd_lines(manifest, options),
+            *budget_note(manifest, config, is_set=bool(budget)),
+        ]
+    return result, "\n\n".join([*blocks, "\n".join([title, *lines, *_more(), f"next: {command}"])])
 
 
 def _command(task: str, options: dict[str, Any], settings: list[str], flags: list[str]) -> str:
@@ -272,7 +288,7 @@ def _format_advice(task: str, profile: TaskCost, step_s: float, found: list[Advi
             "",
             table([["STRATEGY", "FITS", "SPEED", "BUSY", "ROUND", "SENT/H"], *rows], right="  rrrr"),
             "",
-            *(f"{advice.strategy}: {advice.why}" for advice in found),
+            *(f"{advice.strategy}: {advice.why}" for advice in (found[:1] if brevity.is_on() else found)),
             "",
             "SPEED is the swarm's step rate relative to one computer, estimated from a network model.",
         ]

@@ -1,5 +1,6 @@
 """`credit`: show what members have contributed, draw a badge, and move credit to another computer."""
 
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
@@ -13,10 +14,13 @@ from p2ptrain.display.formatting import (
     checked,
     human_bytes,
     human_seconds,
+    in_model,
     is_helper,
     is_witnessed,
     table,
+    training_time,
 )
+from p2ptrain.display.names import label
 from p2ptrain.display.svg import badge
 from p2ptrain.home.credit_files import read_checked, write_checked
 from p2ptrain.home.home import Home, lock_home
@@ -32,7 +36,10 @@ from p2ptrain.operations.results.overview import read_overview
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError, writing
 from p2ptrain.protocol.types import peer_from_text
 
+Columns = dict[str, Callable[[Figures], str]]
+
 ROWS_SHOWN = 20
+WORK: Columns = {"in the model": in_model, "checked": checked}
 COLUMNS = ["training", "online", "examples*", "served*"]
 TURN_ON = "`p2ptrain config set credit true` turns it on"
 
@@ -74,45 +81,39 @@ def credit(
         return own.row is not None and row.id == own.row.id
 
     rows = [row for row in everyone.rows if card in (None, row.card)]
-    rows.sort(key=lambda row: (-figures(row).checked, -figures(row).training_s))
+    rows.sort(key=lambda row: figures(row).merit, reverse=True)
     if json_file is not None:
         write_json(
             {"week": everyone.week, "own": own, "rows": rows, "is_current": found.is_current}, json_file
         )
         return
-    is_checked = any(row.total.checked for row in everyone.rows)
+    work = {name: show for name, show in WORK.items() if any(show(one.total) != "0" for one in everyone.rows)}
     view = read_overview(home, folder)
-    facts = [("trains", overview.subject(view)), *overview.rows(view)]
-    say("".join(f"{label:<7} {text}\n" for label, text in facts))
-    _show_own(own, is_checked)
+    facts = [("trains", overview.subject(view)), *overview.rows(view, wall_clock().timestamp())]
+    say("".join(f"{name:<7} {text}\n" for name, text in facts))
+    _show_own(own, work)
     helpers, rows = [row for row in rows if is_helper(row)], [row for row in rows if not is_helper(row)]
     lines = [
         [
             str(place),
-            row.name + (" (you)" if is_own(row) else " (online)" if row.peer in online else ""),
-            row.id[:8],
+            label(row.name, row.peer)
+            + (", you" if is_own(row) else ", online" if row.peer in online else ""),
             row.card,
-            *_cells(figures(row), is_checked),
+            *_cells(figures(row), work, "" if week else training_time(row)),
         ]
         for place, row in enumerate(rows, start=1)
         if show_all or place <= ROWS_SHOWN or is_own(row)
     ]
     title = f"members in {everyone.week}" if week else "members in total"
-    heading = ["", title, "id", "GPU", *(["checked"] if is_checked else []), *COLUMNS]
-    click.echo(
-        "\n"
-        + (
-            table([heading, *lines], "r   rrrrr" if is_checked else "r   rrrr")
-            if rows
-            else "no members to list"
-        )
-    )
+    heading = ["", title, "GPU", *work, *COLUMNS]
+    right = "r  " + "r" * (len(work) + len(COLUMNS))
+    click.echo("\n" + (table([heading, *lines], right) if rows else "no members to list"))
     if len(lines) < len(rows):
         say(f"{len(rows) - len(lines)} more; --all lists them")
     if helpers:
-        shown = [[row.name, row.id[:8], *_cells(figures(row))[1::2]] for row in helpers]
-        heading = ["helping without training", "id", *COLUMNS[1::2]]
-        click.echo("\n" + table([heading, *(shown if show_all else shown[:ROWS_SHOWN])], "  rr"))
+        shown = [[label(row.name, row.peer), *_cells(figures(row), {})[1::2]] for row in helpers]
+        heading = ["helping without training", *COLUMNS[1::2]]
+        click.echo("\n" + table([heading, *(shown if show_all else shown[:ROWS_SHOWN])], " rr"))
     if everyone.rows:
         click.echo("\n* unverified: members count their own examples, and any peer can sign for bytes")
     if not all(row.confirmed for row in everyone.rows):
@@ -216,7 +217,7 @@ def _swarm(home: Home, name: str | None) -> SwarmFolder:
     return find_swarm(home, name or (parent.params.get("swarm") if parent else None))
 
 
-def _show_own(own: OwnCredit, is_checked: bool) -> None:
+def _show_own(own: OwnCredit, work: Columns) -> None:
     row = own.row
     if own.moved_to:
         click.echo(f"your credit has moved to the computer {own.moved_to[:8]}")
@@ -226,18 +227,18 @@ def _show_own(own: OwnCredit, is_checked: bool) -> None:
         click.echo("no credit yet: it starts when this computer trains with another member")
     else:
         periods = [*row.weeks.items(), ("total", row.total)]
-        heading = ["your credit", *(["checked"] if is_checked else []), *COLUMNS]
-        lines = [[name, *_cells(one, is_checked)] for name, one in periods]
-        click.echo(table([heading, *lines], " rrrrr" if is_checked else " rrrr"))
+        heading = ["your credit", *work, *COLUMNS]
+        lines = [[name, *_cells(one, work)] for name, one in periods]
+        click.echo(table([heading, *lines], " " + "r" * (len(work) + len(COLUMNS))))
         if row.unconfirmed_s:
             say(f"another {human_seconds(row.unconfirmed_s)} of training has fewer than three witnesses")
 
 
-def _cells(figures: Figures, is_checked: bool = False) -> list[str]:
-    times = map(human_seconds, (figures.training_s, figures.online_s))
+def _cells(figures: Figures, work: Columns, training: str = "") -> list[str]:
     return [
-        *([checked(figures)] if is_checked else []),
-        *times,
+        *(show(figures) for show in work.values()),
+        training or human_seconds(figures.training_s),
+        human_seconds(figures.online_s),
         f"{figures.examples:,}",
         human_bytes(figures.served_bytes),
     ]

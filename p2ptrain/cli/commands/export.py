@@ -11,10 +11,10 @@ from p2ptrain.cli.common.context import pass_home, use_data
 from p2ptrain.cli.common.options import data_option, device_option, personal_option, trust_option, yes_option
 from p2ptrain.cli.common.output import confirm, outputs, say, warn
 from p2ptrain.cli.common.progress import waiting
-from p2ptrain.display import scores
+from p2ptrain.display import overview, scores
 from p2ptrain.display.formatting import number, percent
 from p2ptrain.display.progress import quality
-from p2ptrain.home import consent
+from p2ptrain.home import consent, outcome
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.results.exporting import (
@@ -32,6 +32,7 @@ from p2ptrain.operations.results.exporting import (
 )
 from p2ptrain.operations.results.model_card import LOADING, Card
 from p2ptrain.operations.results.models import attached_result, spare_device
+from p2ptrain.operations.results.overview import count_trainers
 from p2ptrain.operations.results.personal import adapt, check_possible, learn_held_out
 from p2ptrain.operations.results.push import check_can_push, push
 from p2ptrain.operations.results.visiting import is_visitor
@@ -178,7 +179,9 @@ def export(
         say(f"it is a model {words}")
         history["weights"] += f", {words}"
         swarms = None
-    extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
+    extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": count_trainers(home, folder)}
+    ended = outcome.read(folder) if is_borrowed else None
+    measured_on = overview.measured_on(ended.score) if ended else "test data"
     samples = None if snapshot else samples_at(folder, result.step or 0)
     if form:
         write(form, result, None if is_borrowed else measured, is_swarms=swarms is not None)
@@ -193,11 +196,14 @@ def export(
                 samples=samples,
                 unmeasured=reason,
                 weights=history["weights"],
+                measured_on=measured_on if measured else "",
             )
         )
     if result.task.export is None and (note := result.note):
         warn(note)
-    click.echo(f"{path if form else out}: step {result.step:,}, test {_figure(result, measured)}")
+    figure = _figure(result, measured)
+    score = f"{figure} on {measured_on}" if ended and ended.score.on != "test" else f"test {figure}"
+    click.echo(f"{path if form else out}: step {result.step:,}, {score}")
     for caveat in measured.caveats if measured else ():
         warn(caveat)
 

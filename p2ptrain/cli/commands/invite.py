@@ -25,7 +25,7 @@ from p2ptrain.control.api import Account, Status
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.peers.public_invite import invite_to_pass_on
 from p2ptrain.daemon.peers.reachability import is_only_here
-from p2ptrain.daemon.public.owners import ensure_succession
+from p2ptrain.daemon.public.owners import ensure_succession, is_owner
 from p2ptrain.display import overview
 from p2ptrain.display.formatting import table
 from p2ptrain.display.invites import data_note, draw_qr, export_command, join_command, secure, width
@@ -33,7 +33,7 @@ from p2ptrain.home import outcome
 from p2ptrain.home.config import Config
 from p2ptrain.home.home import Home, modules_of
 from p2ptrain.home.swarms import SwarmFolder, own_identity
-from p2ptrain.net.addresses import Address, is_public
+from p2ptrain.net.addresses import Address, ip_version, is_public
 from p2ptrain.net.admission.invite import Invite
 from p2ptrain.net.admission.invite_link import link_of, page_url, read_invitation, valid_pages
 from p2ptrain.net.admission.swarm_list import withdraw_listing
@@ -50,6 +50,8 @@ from p2ptrain.protocol.types import PeerId, clean, peer_text
 from p2ptrain.system.installation import extras_for, install_command, install_note, source_url
 
 DAYS, USES = 7, 20
+
+LOCAL_NAMES = ".local", ".localhost", ".lan", ".home.arpa", ".internal"
 
 ID_CHARS_MAX = 52
 """Any longer text is taken for an invite."""
@@ -108,7 +110,8 @@ def make(
 
     In a terminal, this prints a message that is ready to send. A pipe or a file gets only the invite,
     or the link of a public one.
-    In a swarm that anyone may join, every member can print the public link.
+    In a swarm that anyone may join, this prints the public invite. There, the founder makes a personal
+    one with --uses: those who join by it skip the checks of strangers.
     Before the first invite to a swarm with your own files, this shows what leaves, and asks in a terminal.
     """
     if expires <= 0:
@@ -122,13 +125,8 @@ def make(
     folder = find_swarm(home, name)
     addresses, absent = reachability(home, folder)
     node = own_identity(home).peer
-    has_terms = any(source(one) is not ParameterSource.DEFAULT for one in ("expires", "uses", "role"))
-    passed_on = invite_to_pass_on(folder)
-    if passed_on and has_terms:
-        raise ConfigError(
-            "only the founder can choose an invite's --expires, --uses or --role",
-            "leave them out to pass on the public link",
-        )
+    terms = {one for one in ("expires", "uses", "role") if source(one) is not ParameterSource.DEFAULT}
+    passed_on = _public_unless_asked_for_another(folder, terms, is_new=public)
     ask_before_others_come(folder, yes)
     created = passed_on or _create(
         home, folder, addresses, absent, lifetime, None if public else uses, Role(role)
@@ -162,6 +160,28 @@ def make(
     say(f"to withdraw it: p2ptrain invite revoke {created.id}")
     if status is None and {entry.peer for entry in created.entry_points} == {node}:
         say("others can join only while p2ptrain is running here: `p2ptrain start`")
+
+
+def _public_unless_asked_for_another(folder: SwarmFolder, terms: set[str], *, is_new: bool) -> Invite | None:
+    """Return the swarm's public invite, or None if one is to be made. `terms` are the options given."""
+    public = invite_to_pass_on(folder)
+    if public is None:
+        return None
+    if folder.root() is None and not is_owner(folder):
+        if terms:
+            raise ConfigError(
+                "only the founder can choose an invite's --expires, --uses or --role",
+                "leave them out to pass on the public link",
+            )
+        return public
+    if terms == {"expires"} and not is_new:
+        raise ConfigError(
+            "the public invite has no end, and those who join by a personal one skip the checks of strangers",
+            "add --public for a second public invite, or --uses N for a personal one",
+        )
+    if terms and not is_new:
+        warn("this invite is personal: those who join by it skip the checks of strangers, so do not post it")
+    return None if terms or is_new else public
 
 
 def _create(
@@ -203,7 +223,7 @@ def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -
     is_over = view.state == "ended" and view.model != "none" and not may_add
     # A page without HTTPS is only a place to watch, so the message has what the page would say.
     terms = [
-        *costs(manifest, Config()),
+        *costs(manifest, Config(), status.overview.pace if status and status.overview else None),
         *seen("a nickname", has_page=bool(page), is_open=bool(profile.invite)),
     ]
     if invite.role is Role.ISSUER:
@@ -261,7 +281,7 @@ def _install_step(manifest: Manifest, profile: Profile, invite: Invite) -> list[
 def _reach(invite: Invite, status: Status | None) -> str:
     """Say from where an invite works. A public address alone proves nothing: a firewall may block it."""
     places = {str(Address(entry.host, entry.port)): entry for entry in invite.entry_points}
-    public = {place: peer_text(entry.peer) for place, entry in places.items() if is_public(entry.host)}
+    public = {place: peer_text(entry.peer) for place, entry in places.items() if _is_public(entry.host)}
     if not public:
         where = "computer that made it" if is_only_here(tuple(places)) else "local network where it was made"
         return f"It works only on the {where}: no public address is known."
@@ -273,6 +293,10 @@ def _reach(invite: Invite, status: Status | None) -> str:
             if peer in bootstraps:
                 return f"It should work over the internet: the server at {place} is online."
     return f"It works over the internet only if {next(iter(public))} can be reached, which is not confirmed."
+
+
+def _is_public(host: str) -> bool:
+    return is_public(host) if ip_version(host) else "." in host and not host.endswith(LOCAL_NAMES)
 
 
 def _show_qr(text: str) -> None:

@@ -5,16 +5,24 @@ from datetime import datetime
 import click
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import json_option, say, write_json
+from p2ptrain.cli.common.output import json_option, say, verbose_option, write_json
 from p2ptrain.cli.main import DefaultGroup
-from p2ptrain.control.api import Account, PeerCommand, Status
+from p2ptrain.control.api import PeerCommand, PeerTraffic, Status
+from p2ptrain.control.run import Member
+from p2ptrain.display import brevity
 from p2ptrain.display import roster as display_roster
 from p2ptrain.display.formatting import human_bytes, human_seconds, number, percent, round_trip, table
-from p2ptrain.display.names import with_names
+from p2ptrain.display.names import label, with_names
 from p2ptrain.display.progress import perplexity, progress_of
 from p2ptrain.home.home import Home
+from p2ptrain.node.lifecycle import PeerView
 from p2ptrain.operations.home import connect, find_swarm
 from p2ptrain.protocol.errors import NotRunningError
+
+ALWAYS = "", "MEMBER", "STATE"
+"""Other columns are left out while they are empty."""
+
+FIGURES = "RTT", "STEP", "LOSS", "PERPLEXITY", "ACCURACY", "↑", "↓", "SEEN"
 
 
 @click.group(
@@ -29,9 +37,10 @@ def peers() -> None:
 
 @peers.command("list", epilog="\b\nExamples:\n  p2ptrain peers\n  p2ptrain peers list --json")
 @json_option
+@verbose_option(also=", with each connection")
 @pass_home
 def list_(home: Home, json_file: str | None) -> None:
-    """List the peers' connections, and every member's state and last visit."""
+    """List the other members, with their states and last visits."""
     status = connect(home).status()
     roster = display_roster.members(status)
     if json_file is not None:
@@ -40,70 +49,65 @@ def list_(home: Home, json_file: str | None) -> None:
     if not (status.node.peers or roster[1:]):
         say("no peers yet; run `p2ptrain invite` to let others join")
         return
-    if status.node.peers:
-        _print_connections(status)
-    if status.account is not None:
-        click.echo(("\n" if status.node.peers else "") + table(_roster_rows(status.account), right="    r"))
+    rows = _rows(status, not brevity.is_on())
+    heading = [name for name in rows[0] if name in ALWAYS or any(row[name] not in ("", "—") for row in rows)]
+    right = "".join("r" if name in FIGURES or name.endswith("/S") else " " for name in heading)
+    click.echo(table([heading, *([row[name] for name in heading] for row in rows)], right=right))
+    if "LOSS" in heading:
+        whose = "each member's own " if status.node.has_own_data or status.node.overall else ""
+        say(f"LOSS is self-reported, on {whose}held-out data")
 
 
-def _roster_rows(account: Account) -> list[list[str]]:
-    unit = display_roster.unit(account.example_tokens).upper()
-    rows = [["MEMBER", "NAME", "STATE", "DEVICE", f"{unit}/S", "VERSION", "LAST VISIT"]]
-    for one in account.members[1:]:
-        speed = display_roster.speed(one, account.example_tokens)
-        visit = display_roster.last_visit(one, datetime.now().timestamp())
-        rows.append(
-            [
-                one.peer[:8],
-                one.name,
-                display_roster.described(one),
-                one.device or "—",
-                speed,
-                one.version,
-                visit,
-            ]
-        )
-    if any(one.kept_percent is not None for one in account.members[1:]):
-        rows[0].append("WORK KEPT")
-        for row, one in zip(rows[1:], account.members[1:], strict=True):
-            row.append(": ".join(filter(None, (display_roster.kept(one), display_roster.loss_of_work(one)))))
+def _rows(status: Status, verbose: bool) -> list[dict[str, str]]:
+    """Return a row for each other member: those that the node knows, and those that only the roster does."""
+    members = {one.peer: one for one in display_roster.members(status)[1:]}
+    peers = {one.peer: one for one in status.node.peers}
+    traffic = {entry.peer: entry for entry in status.traffic}
+    names = display_roster.names(status)
+    tokens = status.account.example_tokens if status.account else 0
+    rows = []
+    for id_ in peers | members:
+        member, peer, link = members.get(id_) or Member(peer=id_), peers.get(id_), traffic.get(id_)
+        kept = display_roster.kept(member), display_roster.loss_of_work(member)
+        row = {
+            "": "●" if peer and peer.connected else "✖",
+            "MEMBER": label(names.get(id_[:8]), id_),
+            "STATE": display_roster.described(member) if id_ in members else "—",
+            "DEVICE": member.device or "—",
+            f"{display_roster.unit(tokens).upper()}/S": display_roster.speed(member, tokens),
+            "WORK KEPT": ": ".join(filter(None, kept)),
+            "LAST VISIT": display_roster.last_visit(member, datetime.now().timestamp()),
+        }
+        if verbose:
+            row |= {"VERSION": member.version} | _connection(peer, link, names, progress_of(status).is_text)
+        rows.append(row | {"ERROR": peer.trouble if peer else ""})
     return rows
 
 
-def _print_connections(status: Status) -> None:
-    traffic = {entry.peer: entry for entry in status.traffic}
-    names = display_roster.names(status)
-    is_text = progress_of(status).is_text
-    second = "PERPLEXITY" if is_text else "ACCURACY"
-    rows = [["", "PEER", "NAME", "PATH", "RTT", "STEP", "LOSS", second, "↑", "↓", "SEEN", "ERROR"]]
-    for peer in status.node.peers:
-        link = traffic[peer.peer]
-        rows.append(
-            [
-                "●" if peer.connected else "✖",
-                peer.short,
-                peer.name,
-                with_names(link.path, names.get) or "—",
-                round_trip(link.rtt_s),
-                "server" if not peer.trains else "—" if peer.step is None else str(peer.step),
-                number(peer.loss),
-                perplexity(peer.loss) if is_text else percent(peer.accuracy),
-                human_bytes(link.bytes_sent),
-                human_bytes(link.bytes_received),
-                "—" if peer.age_s is None else human_seconds(peer.age_s),
-                peer.trouble,
-            ]
-        )
-    click.echo(table(rows, right="    rrrrrrr"))
-    whose = "each member's own " if status.node.has_own_data or status.node.overall else ""
-    say(f"LOSS and {second} are self-reported, on {whose}held-out data")
+def _connection(
+    peer: PeerView | None, link: PeerTraffic | None, names: dict[str, str], is_text: bool
+) -> dict[str, str]:
+    heading = "PATH", "RTT", "STEP", "LOSS", "PERPLEXITY" if is_text else "ACCURACY", "↑", "↓", "SEEN"
+    if peer is None or link is None:
+        return dict.fromkeys(heading, "—")
+    cells = (
+        with_names(link.path, names.get) or "—",
+        round_trip(link.rtt_s),
+        "—" if peer.step is None else str(peer.step),
+        number(peer.loss),
+        perplexity(peer.loss) if is_text else percent(peer.accuracy),
+        human_bytes(link.bytes_sent),
+        human_bytes(link.bytes_received),
+        "—" if peer.age_s is None else human_seconds(peer.age_s),
+    )
+    return dict(zip(heading, cells, strict=True))
 
 
 @peers.command(epilog="\b\nExample:\n  p2ptrain peers ban k3f7q2xw")
 @click.argument("peer")
 @pass_home
 def ban(home: Home, peer: str) -> None:
-    """Ban PEER on this computer. A prefix of its id is enough.
+    """Ban PEER on this computer. Give its name, or the start of its id.
 
     This computer stops talking to it and using its weights, in every swarm. Other members are not affected.
     The founder can remove a member for everyone with `p2ptrain swarm revoke`.
@@ -139,5 +143,5 @@ def _apply(home: Home, command: PeerCommand) -> None:
         from p2ptrain.net.trust.identity import Identity
 
         book, node = PeerBook(home.peers), Identity.load(home.identity).peer
-        _, done = apply_peer_command(find_swarm(home, None), book, node, command)
+        _, done = apply_peer_command(find_swarm(home, None), book, node, command, {})
     say(done.message)

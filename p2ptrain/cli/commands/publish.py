@@ -37,6 +37,7 @@ from p2ptrain.operations.swarms import server_limits
 from p2ptrain.operations.swarms.pairing import (
     await_server,
     check_page,
+    fate_of_invites,
     name_server,
     save_server,
     server_command,
@@ -173,6 +174,11 @@ def ask_to_publish(
         lines = _consequences(folder, profile, is_open=is_open) + _server_terms(
             named if server else None, starts
         )
+    if server and named and named.code:
+        older = [
+            one for one in folder.swarm_state().servers if (one.host, one.port) != (named.host, named.port)
+        ]
+        lines += [f"  if you move  {fate_of_invites(one, [named])}" for one in older]
     if screen.is_due(folder):
         lines += screen_of(folder, path)
     (say if yes else warn)("\n".join(lines))

@@ -7,7 +7,7 @@ from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.output import Exit, json_option, print_result, say
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.daemon.service import ServiceManager, service_of
-from p2ptrain.home.home import Home
+from p2ptrain.home.home import BOOTSTRAP_FILE, Home
 from p2ptrain.operations.home import daemon_status
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.system.polling import poll
@@ -102,7 +102,6 @@ def show(home: Home) -> None:
 
 def _definition(home: Home) -> ServiceManager:
     # These load the network, which `status` does without.
-    from p2ptrain.cli.common.starting.foreground import BOOTSTRAP_FILE
     from p2ptrain.daemon.public.unpaired import unpaired_options
 
     return service_of(home, serves=(home.path / BOOTSTRAP_FILE).exists() or bool(unpaired_options(home)))

@@ -22,14 +22,14 @@ from p2ptrain.cli.common.options import (
     tokens_option,
     yes_option,
 )
-from p2ptrain.cli.common.output import is_quiet, say, verbose_option
+from p2ptrain.cli.common.output import be_brief, is_quiet, say, verbose_option
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.cli.common.starting.background import (
     start_detached,
 )
 from p2ptrain.control.api import Status
 from p2ptrain.display import brevity
-from p2ptrain.home.home import Home
+from p2ptrain.home.home import BOOTSTRAP_FILE, Home
 from p2ptrain.operations.home import connect, daemon_status, find_swarm
 from p2ptrain.operations.plans import group_wishes
 from p2ptrain.operations.stopping import (
@@ -100,7 +100,7 @@ def start(
     If you have no swarm yet, this asks whether to join a neighbour, to paste a link or to begin one. With
     --task, --name or --yes, or without a terminal, it begins one and trains alone until others join. For a
     text, it chooses the model's size, the run's length and the strategy, and prints that plan. Other files or
-    another task switch to their swarm, and the current run is saved.
+    another task switch to their swarm, and the current run is saved. A server stays a server.
     """
     from p2ptrain.cli.common.starting.spare import Spare
     from p2ptrain.cli.common.starting.standby import Standby, stand_by
@@ -110,6 +110,11 @@ def start(
     spare = click.get_current_context().with_resource(Spare())
     if standby:
         swarm = stand_by(home, spare)
+    is_bare = not (swarm or started_by or options["task"] or options["name"] or _describes_swarm(options))
+    if is_bare and _serves_again(home, detach or top):
+        return show_top(home) if top else None
+    if options["server"] and not verbose:  # the invite must not be lost below pages of detail
+        be_brief()
     if not started_by:  # a service also starts a server this way
         from p2ptrain.system.server_install import require_torch
 
@@ -176,6 +181,22 @@ def start(
     if top:
         brevity.turn(on=False)  # `top` shows the whole output of the commands that it runs
         show_top(home)
+
+
+def _serves_again(home: Home, detach: bool) -> bool:
+    """Run the server again, if this computer was one when it last ran. Return whether it was."""
+    if not (home.path / BOOTSTRAP_FILE).exists() or daemon_status(home):
+        return False
+    from p2ptrain.cli.common.starting.foreground import last_bootstrap, run_bootstrap_node
+
+    if (last := last_bootstrap(home)) is None:
+        return False
+    say(f"this computer is a server; to train on it instead, run `p2ptrain start {last.swarm[:8]}`")
+    if detach:
+        start_detached(home, ["start"])
+    else:
+        run_bootstrap_node(home, last)
+    return True
 
 
 def _daemons_flags(

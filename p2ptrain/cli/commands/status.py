@@ -103,6 +103,11 @@ def headline(status: Status, now: float | None = None) -> str:
     if node.state == "serving":
         return state_of(status)
     of = f" of {node.steps}" if node.steps else ""
+    if status.overview and (common := scores.swarms(status)):
+        loss = _aged(
+            overview.score(status.overview, now), None if status.overview.ended else common.time, now
+        )
+        return f"{state_of(status)}   step {node.step}{of}   {loss}"
     step = "" if node.measured_step in (None, node.step) else f"step {node.measured_step}"
     when = ", ".join(filter(None, (step, progress.ago(progress.measured(run), now))))
     loss = scores.own(status, run.token_bytes)

@@ -1,5 +1,6 @@
 """`try`: run the model on a prompt, a picture, a table or a folder."""
 
+import math
 import os
 import sys
 from functools import partial
@@ -16,6 +17,7 @@ from p2ptrain.cli.common.options import (
 from p2ptrain.cli.common.output import say
 from p2ptrain.cli.common.predictions import check_predictions, write_predictions
 from p2ptrain.cli.common.progress import waiting
+from p2ptrain.control.api import TEMPERATURE_MAX
 from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import find_swarm
@@ -24,7 +26,13 @@ from p2ptrain.operations.results.models import (
     setup_of,
     spare_device,
 )
-from p2ptrain.operations.results.sampling import Sampler, loop_sampler, running_sampler, trains_text
+from p2ptrain.operations.results.sampling import (
+    Sampler,
+    at_temperature,
+    loop_sampler,
+    running_sampler,
+    trains_text,
+)
 from p2ptrain.operations.tasks.loading import load_torch
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import TURN, clean
@@ -55,6 +63,11 @@ SHORT_ID = 8
     "-o", "out", metavar="FILE", help="Write the predictions for a table or folder to this CSV file."
 )
 @click.option("--sort", metavar="DIR", help="Copy the pictures into DIR, with a folder for each class.")
+@click.option(
+    "--temperature",
+    type=click.FloatRange(0, TEMPERATURE_MAX),
+    help="How freely a language model writes; 0 takes the likeliest words.  [default: 0.8]",
+)
 @weights_options
 @device_option
 @pass_home
@@ -69,11 +82,14 @@ def try_(
     out: str | None = None,
     personal: bool | None = None,
     sort: str | None = None,
+    temperature: float | None = None,
 ) -> None:
     """Try the model on PROMPT: the start of a text, images or folders of them, a row or a whole table.
 
     Without PROMPT, a language model starts a chat. Training continues in the meantime.
     """
+    if temperature is not None and math.isnan(temperature):
+        raise click.BadParameter("must be a number", param_hint="--temperature")
     use_data(data)
     swarm, prompt = _split_swarm_and_prompt(home, list(words)) if task is None else (None, " ".join(words))
     if personal:
@@ -85,11 +101,13 @@ def try_(
         check_predictions(parse_path(out), parse_path(prompt), origin)
     if (attached := attached_swarm(home, swarm, task or task_set or weights)) is not None:
         load_torch()
-        sample, is_language_model = loop_sampler(home, attached, setup_of(home, attached, device))
+        sample, is_language_model = loop_sampler(
+            home, attached, setup_of(home, attached, device), temperature
+        )
     elif not (task or task_set or weights or personal) and trains_text(
         home, folder := find_swarm(home, swarm)
     ):
-        sample, is_language_model = running_sampler(home, folder, device), True
+        sample, is_language_model = running_sampler(home, folder, device, temperature), True
     else:
         result = load_model(
             home,
@@ -108,7 +126,7 @@ def try_(
         if result.task.predict and prompt and os.path.exists(source) and is_many:
             return write_predictions(result.predict(source), parse_path(out) if out else None)
         is_language_model = result.task.name == "text" and result.task.inspect is not None
-        sample = result.sample
+        sample = at_temperature(result.sample, temperature)
     if out:
         raise ConfigError(
             f"`{clean(prompt, 200)}` is no table or folder that this model predicts",

@@ -237,7 +237,7 @@ def confirm_membership(
     state = read_state(welcome.membership.root_key, welcome.state)
     _introduce(welcome, show)
     describe = terms.in_brief if brevity.is_on() else terms.in_full
-    for line in describe(manifest, config or Config(), identity, state.profile, budget):
+    for line in describe(manifest, config or Config(), identity, state.profile, budget, welcome.pace):
         show(line)
     if plan:
         show(f"  then         {plan}")

@@ -11,6 +11,7 @@ import textwrap
 import traceback
 from collections.abc import Callable
 from enum import IntEnum
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -184,6 +185,12 @@ def detail(text: str) -> None:
 def print_for_reading(text: str) -> None:
     """Print a result, which a brief command wraps at words."""
     click.echo("\n".join(map(brevity.fitted, text.split("\n"))) if brevity.is_on() else text)
+
+
+def be_brief() -> None:
+    """Leave out the details for the rest of this command, even in a pipe."""
+    brevity.turn(on=True)
+    click.get_current_context().call_on_close(partial(brevity.turn, on=False))
 
 
 def _choose_brevity(_: click.Context, __: click.Parameter, is_verbose: bool) -> bool:

@@ -32,7 +32,7 @@ def describe(status: Status) -> str:
         ("why", _why(status)),
         ("download", history.download(status)),
         ("work", "" if node.state == "finished" else run_summary.work(status, now)),
-        ("score", _score(status)),
+        ("score", _score(status, now)),
         ("swarm", run_summary.swarms_result(status)),
         ("classes", scorecard.failing(status.scorecard)),
         ("metrics", scores.own_metrics(status.node.metrics)),
@@ -42,7 +42,7 @@ def describe(status: Status) -> str:
             "" if node.state == "finished" else progress.sentence(progress.progress_of(status), now),
         ),
     ]
-    if lost := history.lost(status):
+    if node.state != "finished" and (lost := history.lost(status)):
         rows.append(("lost", f"{lost} that were in this computer's weights are not in the model"))
     if node.state == "finished" and not status.is_failing:
         rows.append(("next", "`p2ptrain try` runs the model, and `p2ptrain export` saves it"))
@@ -67,7 +67,7 @@ def _why(status: Status) -> str:
     return f"{node.reason}{until(node.until)}"
 
 
-def _score(status: Status) -> str:
+def _score(status: Status, now: float) -> str:
     """Return the score that counts most: of the result, and on everybody's data, once there is one."""
     node, is_text = status.node, progress.progress_of(status).is_text
     if overall := scores.overall(node, is_text=is_text):
@@ -79,8 +79,9 @@ def _score(status: Status) -> str:
         guessing = scorecard.summary(card) if card else ""
         return "; ".join(filter(None, (f"{measured} on {scores.tested_on(status)}", guessing)))
     if (view := status.overview) and view.score and (node.loss is None or not node.has_own_data):
-        return "" if view.ended else overview.score(view)  # `swarms_result` has that
-    return "" if node.loss is None else scores.own(status)
+        return "" if view.ended else overview.score(view, now)  # `swarms_result` has that
+    age = progress.ago(progress.measured(progress.progress_of(status)), now)
+    return "" if node.loss is None else scores.own(status) + (f" ({age})" if age else "")
 
 
 def until(when: str) -> str:

@@ -1,5 +1,6 @@
 """What joining a swarm takes and gives, in full and in brief. `budget` is what joining sets, if anything."""
 
+from p2ptrain.control.overview import Pace
 from p2ptrain.home.config import Config
 from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.net.trust.identity import Identity, nickname
@@ -13,7 +14,12 @@ from p2ptrain.protocol.types import clean
 
 
 def in_full(
-    manifest: Manifest, config: Config, identity: Identity, profile: Profile | None, budget: int
+    manifest: Manifest,
+    config: Config,
+    identity: Identity,
+    profile: Profile | None,
+    budget: int,
+    pace: Pace | None = None,
 ) -> list[str]:
     task, strategy = clean(manifest.task, LINE_CHARS_MAX), clean(manifest.strategy)
     listed = next((entry for entry in catalogue() if entry.name == manifest.task), None)
@@ -22,20 +28,25 @@ def in_full(
     return [
         f"  trains       {overview.subject(manifest)}, on {overview.data(manifest)}",
         f"  task         {task}{about}",
-        *plan_text.member_lines(manifest, config),
+        *plan_text.member_lines(overview.at_pace(manifest, pace), config, pace),
         f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`",
         *_give_and_take(config, identity, profile, plan_text.traffic(manifest, config, budget)),
     ]
 
 
 def in_brief(
-    manifest: Manifest, config: Config, identity: Identity, profile: Profile | None, budget: int
+    manifest: Manifest,
+    config: Config,
+    identity: Identity,
+    profile: Profile | None,
+    budget: int,
+    pace: Pace | None = None,
 ) -> list[str]:
-    traffic = overview.traffic(manifest) or plan_text.traffic(manifest, config, budget)
+    traffic = plan_text.traffic(manifest, config, budget)
     name = f"the name {config.name or nickname(identity.peer)}"
     rows = [
         *plan_in_brief.member_rows(manifest),
-        *overview.costs(manifest, config, traffic),
+        *overview.costs(manifest, config, pace, traffic),
         *overview.seen(name, has_page=profile is not None, is_open=bool(profile and profile.invite)),
     ]
     return [*plan_text.indented(rows), *plan_text.limit_lines(manifest, config)]

@@ -200,15 +200,17 @@ def sleep(system: OperatingSystem) -> Finding:
 def certificate(folder: SwarmFolder, here: PeerId | None, clock: Clock = wall_clock) -> Finding:
     """Check this node's membership certificate against the local clock."""
     try:
-        membership, title, revoked = folder.membership(), folder.title, folder.revoked()
+        membership, title, revocations = folder.membership(), folder.title, folder.revocations()
         begins = membership.begins
     except P2PTrainError as error:
         return broken("swarm", error)
     now, member = clock(), membership.member
     if here not in (None, member.peer):
         return failure("swarm", f"{title}: its certificate belongs to another identity", JOIN_AGAIN)
-    if member.peer in revoked:
+    if member.peer in revocations.revoked:
         return failure("swarm", f"{title}: this computer was revoked", "contact the swarm's founder")
+    if revocations.voids(member):
+        return failure("swarm", f"{title}: the computer that admitted this one was revoked", JOIN_AGAIN)
     if now < begins:
         seen = f"{title}: by the local clock, the certificate becomes valid in {_duration(begins - now)}"
         return failure("swarm", seen, "correct the clock")

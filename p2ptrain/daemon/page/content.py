@@ -3,7 +3,6 @@
 import base64
 import hashlib
 import math
-import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache
@@ -123,6 +122,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     account: Account = Account()
     is_split: bool = False
     is_too_good: bool = False
+    has_own_data: bool = False
 
 
 def lost_work(register: Catalogue, example_tokens: int) -> LostWork:
@@ -141,14 +141,32 @@ def render(facts: PageFacts) -> tuple[dict[str, WebResource], tuple[bytes, ...]]
     )
     values["title"] = f"{'Finished: ' * has_ended}{_text(facts.name)} · a p2ptrain swarm"
     values |= {"has_ended": has_ended, "gives_model": has_ended and view.model != "none"}
+    values["takes_files"] = values["gives_model"] and facts.has_own_data and facts.needs_files
     replies = {"/page.json": WebResource(msgspec.json.encode(facts), "application/json")}
-    for path, root in (("/", "./"), (f"/j/{facts.id}", "../"), (f"/j/{facts.id}/", "../../")):
-        replies[path] = WebResource(template.render(values, root=root).encode(), "text/html")
+    for path, root in _roots(facts.id).items():
+        plain, secure = (template.render(values, root=root, is_secure=one).encode() for one in (False, True))
+        replies[path] = WebResource(plain, "text/html", over_https=WebResource(secure, "text/html"))
     replies |= {f"/{name}": WebResource(_static(name).encode(), "text/javascript") for name in SCRIPTS}
     context = template.new_context(values | {"root": "./"})
     events = [{"section": name, "html": "".join(template.blocks[name](context))} for name in LIVE_SECTIONS]
     pulse = {"time": facts.time // PULSE_S * PULSE_S}
     return replies, tuple(map(msgspec.json.encode, [*events, {"title": values["title"]}, pulse]))
+
+
+@cache
+def withdrawn(id_: str) -> dict[str, WebResource]:
+    """Return the replies by path that stand in for the page of a swarm that is no longer public."""
+    template = jinja2.Template(_static("gone.html"), autoescape=True)
+    replies = {
+        path: WebResource(template.render(style=_style(), root=root).encode(), "text/html", 410)
+        for path, root in _roots(id_).items()
+    }
+    return replies | {"/gone.js": WebResource(_static("gone.js").encode(), "text/javascript")}
+
+
+def _roots(id_: str) -> dict[str, str]:
+    """Return the page's paths, each with the way from there to the site's root."""
+    return {"/": "./", f"/j/{id_}": "../", f"/j/{id_}/": "../../"}
 
 
 @cache
@@ -182,6 +200,8 @@ def _template() -> jinja2.Template:
     environment.filters.update(
         text=_text,
         checked=formatting.checked,
+        in_model=formatting.in_model,
+        training_time=formatting.training_time,
         rounded=rounded,
         perplexity=progress.perplexity,
         bits_per_byte=progress.shown_bits_per_byte,
@@ -234,8 +254,7 @@ def _ending(ends: float, now: int) -> Markup:
 
 
 def _basis(run: Progress, now: int) -> str:
-    text = progress._basis(run, datetime.fromtimestamp(now, UTC))
-    return re.sub(r"\d\d:\d\d", r"\g<0> UTC", text)
+    return progress.in_utc(progress.basis(run, datetime.fromtimestamp(now, UTC)))
 
 
 def _image_url(jpeg: bytes) -> str:
@@ -250,7 +269,7 @@ def _image_url(jpeg: bytes) -> str:
     return ""
 
 
-def _chart(curve: Sequence[CurvePoint], metric: str) -> Markup:
+def _chart(curve: Sequence[CurvePoint], metric: str, is_labelled: bool) -> Markup:
     """Draw `loss` or `accuracy`. A spike is cut off, because it would flatten the rest of the curve."""
     known = [(one.time - curve[0].time, getattr(one, metric)) for one in curve]
     # Rounded, since an axis cannot be divided between values that are almost equal.
@@ -263,4 +282,12 @@ def _chart(curve: Sequence[CurvePoint], metric: str) -> Markup:
     )
     title = f"Validation {metric} went from {write(first)} to {write(last)}"
     x = svg.choose_scale(svg.TIMES, points[-1][0], "since the start")
-    return svg.draw(svg.Chart(title, [svg.ChartCurve(points, style, write(last))], x, y, shows_warmup=True))
+    return svg.draw(
+        svg.Chart(
+            title,
+            [svg.ChartCurve(points, style, write(last) if is_labelled else "")],
+            x,
+            y,
+            shows_warmup=True,
+        )
+    )

@@ -21,7 +21,7 @@ class LinkFacts(Struct, frozen=True, kw_only=True):
     invite: the public invite, if there is one. It is encoded again, since it goes into a shell.
     url: where the swarm's links lead, if that is a page with HTTPS.
     has_commands: whether the page may show commands, to a browser that has reached it securely.
-    withdrawn, used: by their keys, the revoked invites, and how many members others have admitted here.
+    withdrawn, used: by their keys, the revoked invites, and how many members others have admitted.
     """
 
     swarm: str
@@ -42,8 +42,8 @@ def link_facts(network: SwarmNetwork, *, is_preview: bool) -> LinkFacts:
     if manager.admission is not None:
         book = manager.admission.book
         withdrawn |= set(book.revoked)
-        used.update(one.invite for one in book.members.values() if one.is_invited)
-        used.update({key: count for key, count in book.forgotten.items() if key in used})
+        used = book.all_uses()
+        del used[b""], used[invite.key if invite else b""]
     return LinkFacts(
         swarm=swarm.hex()[:ID_CHARS],
         invite=invite.encode() if invite else "",

@@ -7,7 +7,7 @@ event loop admits just one of them.
 import asyncio
 import gzip
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -43,9 +43,12 @@ POLL_S: Seconds = 0.02
 
 @dataclass(frozen=True)
 class WebResource:
+    """`over_https` replaces it for a visitor who has come through a proxy with HTTPS."""
+
     body: bytes
     content_type: str
     status: int = 200
+    over_https: WebResource | None = None
 
     @cached_property
     def compressed(self) -> bytes:
@@ -54,11 +57,15 @@ class WebResource:
 
 @dataclass(frozen=True)
 class WebSite:
-    """The content at one moment. `find` maps a path to a reply, and `events` are lines of JSON."""
+    """The content at one moment. `find` maps a path to a reply, and `events` are lines of JSON.
+
+    secure_hosts: the `Host` headers that only a proxy with HTTPS passes on.
+    """
 
     find: Callable[[str], WebResource]
     events: tuple[bytes, ...]
     headers: Mapping[str, str]
+    secure_hosts: Collection[str] = ()
 
 
 def room_for_visitors() -> int:
@@ -147,12 +154,19 @@ class PageServer:
             return await self._stream(request, headers)
         else:
             found = site.find(path)
+            if found.over_https and self._is_secure(request, site):
+                found = found.over_https
             body, headers["Content-Type"] = found.body, f"{found.content_type}; charset=utf-8"
             if "gzip" in request.headers.get("Accept-Encoding", ""):
                 body, headers["Content-Encoding"] = found.compressed, "gzip"
             response = web.Response(status=found.status, body=body, headers=headers)
         response.force_close()
         return response
+
+    def _is_secure(self, request: web.BaseRequest, site: WebSite) -> bool:
+        """Whoever forges these headers deceives only itself. A page below a prefix is on loopback."""
+        is_proxied = request.headers.get("X-Forwarded-Proto") == "https"
+        return is_proxied or request.headers.get("Host") in site.secure_hosts or bool(self._prefix)
 
     async def _stream(self, request: web.BaseRequest, headers: dict[str, str]) -> web.StreamResponse:
         """Send all events, and then those that change, as server-sent events."""

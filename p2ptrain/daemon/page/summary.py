@@ -129,14 +129,18 @@ class SummaryStore:
     """
 
     def __init__(
-        self, path: Path, membership: Membership, revokes: Callable[[PeerId], bool], stage: int = 1
+        self,
+        path: Path,
+        membership: Membership,
+        is_removed: Callable[[MemberCertificate], bool],
+        stage: int = 1,
     ) -> None:
         self.founded = x509.load_der_x509_certificate(membership.root).not_valid_before_utc.timestamp()
         self._path = path
         self._root = membership.root
         # The curve of another stage is about other data, so its signature does not hold here.
         self.swarm = SwarmId(membership.swarm + bytes([stage] if stage > 1 else []))
-        self._revokes = revokes
+        self._is_removed = is_removed
         self._held: list[SignedSummary] = []
         self._load()
         self._saved = self._held
@@ -144,7 +148,7 @@ class SummaryStore:
     @property
     def held(self) -> list[SignedSummary]:
         """The summaries of members that are not revoked, the most senior first."""
-        return [one for one in self._held if self._trusts(one.author)]
+        return [one for one in self._held if not self._is_removed(one.author)]
 
     def merge(self, received: Iterable[bytes], now: float) -> None:
         """Add signed summaries. Invalid ones are skipped without blame, since clocks differ."""
@@ -174,9 +178,6 @@ class SummaryStore:
             return
         self.merge(saved[:WITNESSES_MAX], float("inf"))  # the clock may not be set yet
 
-    def _trusts(self, member: MemberCertificate) -> bool:
-        return not (self._revokes(member.peer) or (member.issuer and self._revokes(member.issuer)))
-
     def _open(self, raw: bytes, now: float) -> SignedSummary | None:
         signature, data = raw[:64], raw[64:]
         try:
@@ -185,7 +186,7 @@ class SummaryStore:
         except RemoteProtocolError:
             return None
         times = [self.founded, *(point.time for point in summary.curve), summary.time, now + CLOCK_AHEAD_S]
-        is_valid = len(raw) <= SUMMARY_BYTES_MAX and times == sorted(times) and self._trusts(author)
+        is_valid = len(raw) <= SUMMARY_BYTES_MAX and times == sorted(times) and not self._is_removed(author)
         if is_valid and verify(author.peer, signature, SUMMARY_DOMAIN + self.swarm + data):
             return SignedSummary(author, summary, raw)
         return None

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
@@ -34,6 +35,7 @@ from p2ptrain.daemon.page.summary import (
 from p2ptrain.daemon.page.summary_writer import SummaryWriter
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.status import Components
+from p2ptrain.display.invites import secure
 from p2ptrain.display.svg import badge
 from p2ptrain.home import snapshots
 from p2ptrain.home.config import Config
@@ -82,12 +84,7 @@ ROWS_MAX = 50
 """More members would make the page long and slow. Every member still has a badge."""
 
 NOT_FOUND = WebResource(b"There is no such page here. Is the link complete?\n", "text/plain", 404)
-UNPUBLISHED = WebResource(
-    b"This link has been withdrawn: the swarm is no longer public. A private invite still works.\n"
-    b"Ask whoever sent the link, or the swarm's founder, for one.\n",
-    "text/plain",
-    410,
-)
+UNPUBLISHED = WebResource(b"The swarm is no longer public.\n", "text/plain", 410)
 
 Digests = tuple[Annotated[bytes, Meta(max_length=DIGEST_BYTES)], ...]
 
@@ -186,7 +183,10 @@ class SwarmPage:
         self._parts, self._identity, self._network = parts, identity, network
         self._manifest = folder.manifest()
         self._store = SummaryStore(
-            folder.path / FILE, network.membership, network.manager.revokes, folder.stage()
+            folder.path / FILE,
+            network.membership,
+            lambda one: network.manager.revocations.removes(one),
+            folder.stage(),
         )
         self._gossip = SummaryGossip(self._store, lambda: network.manager.state.profile is not None)
         self._writer = SummaryWriter(parts, identity, self._store)
@@ -275,7 +275,7 @@ class SwarmPage:
             strategy=manifest.strategy,
             overview=view,
             link=link,
-            costs=(*overview.costs(manifest, Config()), *seen),
+            costs=(*overview.costs(manifest, Config(), view.pace), *seen),
             about=profile.about,
             licence=profile.licence,
             source=next(iter(valid_pages([profile.source])), source_url()),
@@ -284,6 +284,7 @@ class SwarmPage:
             founder=next(founder, ""),
             is_full=members >= limits.PEERS_MAX or (manifest.has_history and view.training >= MEMBERS_MAX),
             needs_files=manifest.needs_files,
+            has_own_data=manifest.has_own_data,
             shares_data=manifest.shares_data,
             needs_code=manifest.is_attached or bool(modules_of(manifest)),
             is_attached=manifest.is_attached,
@@ -318,10 +319,13 @@ class SwarmPage:
         headers = content.security_headers()
         if self._was_published and state.profile is None and not is_preview:
             # Private links still need the entry points, and lists need the withdrawal.
+            replies |= content.withdrawn(facts.id)
             return WebSite(lambda path: replies.get(path, UNPUBLISHED), (b'{"gone":true}',), headers)
         pages, events = content.render(facts)
         replies |= pages
-        return WebSite(lambda path: replies.get(path) or self._badge(path), events, headers)
+        bases = valid_pages(state.profile.pages if state.profile else ())
+        hosts = {urlsplit(base).netloc for base in bases if secure(base)}
+        return WebSite(lambda path: replies.get(path) or self._badge(path), events, headers, hosts)
 
     def _progress(self, profile: Profile, view: Overview) -> AgreedProgress:
         summaries = [one.summary for one in self._store.held]

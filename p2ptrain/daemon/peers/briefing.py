@@ -55,7 +55,8 @@ class Briefing:
 
     def _invited(self, trusted: tuple[PeerId, ...]) -> tuple[PeerId, ...]:
         """Return those with a personal invite. A steward could write that into any certificate too."""
-        found = (one for one in self._members() if one.is_invited and one.issuer in (None, *trusted))
+        issuers = None, *trusted, *(one.peer for one in self._network.manager.state.retired)
+        found = (one for one in self._members() if one.is_invited and one.issuer in issuers)
         return tuple(sorted(one.peer for one in found))
 
     def _members(self) -> list[MemberCertificate]:

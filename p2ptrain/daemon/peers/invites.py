@@ -17,7 +17,7 @@ from p2ptrain.daemon.peers.contacts import saved_contacts
 from p2ptrain.daemon.public.owners import cast_vote, is_owner
 from p2ptrain.home import consent
 from p2ptrain.home.swarms import SwarmFolder
-from p2ptrain.net.addresses import VIA, address_or_none, is_public
+from p2ptrain.net.addresses import VIA, address_or_none, ip_version, is_public
 from p2ptrain.net.admission.invite import (
     NO_COUNT,
     NO_END,
@@ -216,16 +216,21 @@ def choose_entry_points(
         contacts, key=lambda one: (one != me, obstacles(one), one not in named, contacts[one].trains)
     )
     peers = sorted(peers[: limits.ADDRESSES_MAX], key=lambda one: (obstacles(one), contacts[one].trains))
-    found = [_entry_points_of(peer, contacts[peer]) for peer in peers]
+    found = [_entry_points_of(peer, contacts[peer], state) for peer in peers]
     interleaved = [entry for turn in zip_longest(*found) for entry in turn if entry is not None]
     chosen = interleaved[: limits.ADDRESSES_MAX]
     return tuple(entry for entries in found for entry in entries if entry in chosen)
 
 
-def _entry_points_of(peer: PeerId, contact: Contact) -> list[EntryPoint]:
-    """Return a member's addresses, public ones first."""
+def _entry_points_of(peer: PeerId, contact: Contact, state: SwarmState) -> list[EntryPoint]:
+    """Return a member's addresses, public ones first. A server's name leads: it outlasts a move."""
+    names = [one for one in state.servers if one.peer == peer and not ip_version(one.host)]
     found = [EntryPoint(*address, peer) for address in map(address_or_none, contact.addresses) if address]
-    return sorted(found, key=lambda entry: not is_public(entry.host))
+    found.sort(key=lambda entry: not is_public(entry.host))
+    return [
+        *(EntryPoint(one.host, one.port, peer) for one in names if len(one.host) <= limits.ADDRESS_CHARS_MAX),
+        *found,
+    ]
 
 
 def _view(record: InviteRecord, used: int, revoked: bool, now: datetime) -> InviteView:

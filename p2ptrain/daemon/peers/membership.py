@@ -24,6 +24,7 @@ from p2ptrain.net.admission.admitting import (
     check_request,
     is_public_request,
 )
+from p2ptrain.net.admission.invite_uses import InviteUses
 from p2ptrain.net.admission.join import (
     ISSUERS_MAX,
     WELCOME_BYTES_MAX,
@@ -31,27 +32,29 @@ from p2ptrain.net.admission.join import (
     ask_issuer,
     forward_request,
 )
+from p2ptrain.net.admission.revocations import read_revocations
 from p2ptrain.net.admission.state_gossip import StateGossip
 from p2ptrain.net.admission.swarm_state import SwarmState, SwarmStateStore
 from p2ptrain.net.channel.server import JOIN_PATH
 from p2ptrain.net.event_loop import wait_for_event
-from p2ptrain.net.reach.client import TURNED_AWAY, ask
+from p2ptrain.net.reach.client import ask
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root, is_ahead, is_due
-from p2ptrain.net.trust.certificates import Clock, Membership, Role, check_member, read_chain, wall_clock
+from p2ptrain.net.trust.certificates import (
+    Clock,
+    MemberCertificate,
+    Membership,
+    Role,
+    check_member,
+    read_chain,
+    wall_clock,
+)
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, Offence, P2PTrainError, RemoteProtocolError
-from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember, short
+from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, short
 
-REVOKED = "the swarm revoked this membership"
-"""The close reason sent to a revoked peer. Peers match on this text."""
-
-REMEMBERED_MAX = 64
-
-CONTACT_HINT = "contact the swarm's founder"
-WAS_REVOKED = f"this computer was revoked and members no longer accept it; {CONTACT_HINT}"
-BY_ROOT = f"revoked: members no longer accept this computer; {CONTACT_HINT}"
-BY_A_MEMBER = f"alone: a member says that {REVOKED}; {CONTACT_HINT}"
+WAS_REVOKED = "this computer was removed from the swarm, which has revoked it; contact the swarm's founder"
+IS_VOID = "the computer that admitted this one was removed with its members; `p2ptrain join` an invite again"
 
 CLAIM_EVERY_S: Seconds = 60.0
 """How often an invited issuer asks the founder to confirm it (guess)."""
@@ -184,44 +187,17 @@ class IssuerRole:
             )
 
 
-class Rejections:
-    """Tracks the peers that have refused this node since its last successful connection."""
-
-    def __init__(self) -> None:
-        self._claims_revoked: dict[PeerId, bool] = {}
-
-    def on_connect(self) -> None:
-        self._claims_revoked.clear()
-
-    def on_disconnect(self, peer: PeerId, reason: str) -> None:
-        if REVOKED in reason or TURNED_AWAY in reason:
-            claims = REVOKED in reason or self._claims_revoked.get(peer, False)
-            remember(self._claims_revoked, peer, claims, REMEMBERED_MAX)
-
-    @property
-    def summary(self) -> str:
-        """Why this node is alone, or an empty string if no peer refused it."""
-        if any(self._claims_revoked.values()):
-            return BY_A_MEMBER
-        if not self._claims_revoked:
-            return ""
-        count = len(self._claims_revoked)
-        who = "a member" if count == 1 else f"{count} members"
-        return (
-            f"alone: {who} {TURNED_AWAY}; perhaps it was revoked, or its certificate expired; {CONTACT_HINT}"
-        )
-
-
 class MembershipManager:
     """Keeps memberships valid while the daemon runs.
 
     Args:
         certificates: returns the other members' certificates from their contacts.
         renewed: called with this node's new membership once it is saved.
-        on_revoked: called for each peer that is revoked while the daemon runs.
+        on_removed: called for each known member that is removed while the daemon runs.
         offended: called when a peer violates the protocol.
 
     Attributes:
+        revocations: the founder's and the owners'.
         reloaded: called after `reload`, since a command may have written other files too.
     """
 
@@ -231,7 +207,7 @@ class MembershipManager:
         identity: Identity,
         certificates: Callable[[], Iterable[tuple[PeerId, bytes]]],
         renewed: Callable[[Membership], None],
-        on_revoked: Callable[[PeerId], None],
+        on_removed: Callable[[MemberCertificate], None],
         offended: Callable[[PeerId, Offence, str], None],
         refused: Callable[[PeerId], bool],
     ) -> None:
@@ -245,13 +221,15 @@ class MembershipManager:
         self._renewed = renewed
         own = folder.membership()
         self._renewer = Renewer(own, self._issuers, self._request_renewal, self._on_renewal, logger.info)
-        self._on_revoked = on_revoked
+        self._on_removed = on_removed
         self._state_store = SwarmStateStore(
             own.root_key, folder.state(), self._save_state, self._state_changed
         )
         self.stewardship = Stewardship(folder, identity, lambda: self.state, offended)
         self.stewardship.changed, self.stewardship.decided = self._apply_decisions, self.reload
-        self._known_revoked = self._state_store.revoked | self.stewardship.tally.revoked
+        self._told = folder.told_revocations()
+        self.revocations = self.stewardship.tally.revocations(self._told)
+        self._uses = InviteUses(self._me, lambda: self.admission, self._other_issuers, self._may_be_online)
         self._is_bootstrap = False
         self._state_gossip = StateGossip(self._state_store, offended)
         self._state_gossip.compared = self._on_compared
@@ -264,19 +242,23 @@ class MembershipManager:
         self._wake = asyncio.Event()
         self.changed = asyncio.Event()
         self.reloaded: Callable[[], None] = lambda: None
-        self._rejections = Rejections()
 
     @property
     def admission(self) -> Admission | None:
         """None while this node cannot admit members."""
-        return self._issuer_role.admission
+        return None if self.removal else self._issuer_role.admission
+
+    @property
+    def membership(self) -> Membership:
+        return self._renewer.membership
 
     def routes(self) -> list[web.RouteDef]:
-        return [*self._state_gossip.routes(), *self.stewardship.routes()]
+        return [*self._state_gossip.routes(), *self.stewardship.routes(), *self._uses.routes()]
 
     def attach(self, transport: Transport, join_server: JoinServer, *, is_bootstrap: bool) -> None:
         """Finish construction. Call this before using the network."""
         self._transport = self._state_gossip.transport = self.stewardship.transport = transport
+        self._uses.transport, join_server.uses = transport, self._uses
         transport.state_name = lambda: self._state_gossip.name
         self._join_server, self._is_bootstrap = join_server, is_bootstrap
         join_server.stand_in = self._stand_in
@@ -285,18 +267,38 @@ class MembershipManager:
 
     async def run(self) -> None:
         """Keep certificates and the swarm state up to date until cancelled."""
-        if self.revokes(self._me):
-            logger.warning(WAS_REVOKED)
+        if self.removal:
+            logger.warning(self.removal)
         await asyncio.gather(self._renew_periodically(), self._state_gossip.run(), self.stewardship.run())
 
     async def close(self) -> None:
         await self._state_gossip.close()
         await self.stewardship.close()
+        await self._uses.close()
 
     # -- the swarm's state ---------------------------------------------------------------------------
 
     def revokes(self, peer: PeerId) -> bool:
-        return self._state_store.revokes(peer) or peer in self.stewardship.tally.revoked
+        return peer in self.revocations.revoked
+
+    def voids(self, member: MemberCertificate) -> bool:
+        return self.revocations.voids(member)
+
+    @property
+    def removal(self) -> str:
+        """That this node was removed and what to do, or an empty string."""
+        if self.revokes(self._me):
+            return WAS_REVOKED
+        return IS_VOID if self.voids(self.membership.member) else ""
+
+    def hear_of_removal(self, raw: bytes) -> None:
+        """Take signed revocations that remove this node. Raises RemoteProtocolError if they are forged."""
+        told = read_revocations(self.membership.root_key, raw)
+        if told.version > self.revocations.version and told.removes(self.membership.member):
+            self._told = told
+            with suppress(OSError):  # it is told again after a restart
+                self._folder.save_removal(raw)
+            self._apply_decisions()
 
     def withdraws(self, invite: bytes) -> bool:
         """Return whether the founder or the owners have revoked the invite with this key."""
@@ -308,9 +310,10 @@ class MembershipManager:
 
     def on_connect(self, peer: PeerId) -> None:
         """Compare swarm states with a newly connected peer, and renew through it if needed."""
-        self._rejections.on_connect()
         self._state_gossip.greet(peer)
         self.stewardship.greet(peer)
+        if peer in self.state.delegates:
+            self._uses.share(peer)
         if self._claim is not None and peer in self._founders():
             self._wake.set()
         if self._renewer.is_due and peer in self._issuers():
@@ -319,16 +322,6 @@ class MembershipManager:
     def on_clock_set(self) -> None:
         """Check the certificates at once, since those that were issued by the wrong clock are useless."""
         self._wake.set()
-
-    def on_disconnect(self, peer: PeerId, reason: str) -> None:
-        self._rejections.on_disconnect(peer, reason)
-
-    @property
-    def refusal_warning(self) -> str:
-        """Why members refuse this node, or an empty string if none is known to."""
-        if self.revokes(self._me):
-            return BY_ROOT
-        return "" if self._transport.connected else self._rejections.summary
 
     def reload(self) -> str:
         """Load and broadcast a swarm state that a command has written, and return its description."""
@@ -365,27 +358,35 @@ class MembershipManager:
         logger.info("%s", self._state_store.describe())
         self.stewardship.on_state()
         self._apply_decisions()
-        self.changed.set()
 
     def _apply_decisions(self) -> None:
-        revoked = self._state_store.revoked | self.stewardship.tally.revoked
-        for peer in self._expelled(revoked - self._known_revoked):
-            self._transport.hangup(peer, REVOKED)
-            self._on_revoked(peer)
-        if self._me in revoked - self._known_revoked:
-            logger.warning(WAS_REVOKED)
-        self._known_revoked = revoked
+        revocations, removal = self.stewardship.tally.revocations(self._told), self.removal
+        is_news = (revocations.peers, revocations.retired) != (
+            self.revocations.peers,
+            self.revocations.retired,
+        )
+        # Once they apply, the contacts of those that they remove are no longer valid.
+        known = [read_chain(chain) for _, chain in self._certificates()] if is_news else []
+        self.revocations = revocations
+        for member in filter(revocations.removes, known):
+            self._on_removed(member)
+        for peer in [one for one in self._transport.connected if self.revokes(one)]:
+            self._transport.hangup(peer, "the swarm has revoked it")
+        if self.removal and not removal:
+            logger.warning(self.removal)
         self._update_admission()
         self._wake.set()
+        self.changed.set()
 
     def _update_admission(self) -> None:
         self._issuer_role.refresh()
         self._join_server.admission = self.admission
-        self._join_server.forward = self._forward if self._is_bootstrap or self.state.succession else None
+        forwards = (self._is_bootstrap or self.state.succession) and not self.removal
+        self._join_server.forward = self._forward if forwards else None
         self._transport.accept_non_members(self._join_server.admits)
 
     def _check_request(self, request: bytes, here: PeerId) -> ProvedRequest:
-        asked = check_request(request, self._renewer.membership.root_key, here, self._issuer_role.is_voted)
+        asked = check_request(request, self.membership.root_key, here, self._issuer_role.is_voted)
         if self.withdraws(asked.key) or self.revokes(asked.peer):
             raise JoinRefusedError(Refusal.REVOKED)
         return asked
@@ -412,21 +413,14 @@ class MembershipManager:
 
     async def _ask(self, issuer: PeerId, peer: PeerId, request: bytes | None = None) -> Membership:
         """Like `ask_issuer`, but accept only a certificate for `peer` that members will accept too."""
-        membership, root = await ask_issuer(self._transport, issuer, request), self._renewer.membership.root
+        membership, root = await ask_issuer(self._transport, issuer, request), self.membership.root
         member = check_member(root, membership.chain, wall_clock())
-        if membership.root != root or member.peer != peer or (member.issuer and self.revokes(member.issuer)):
+        if membership.root != root or member.peer != peer or self.voids(member):
             raise RemoteProtocolError(Offence.FOREIGN, "its certificate is void or for another peer")
         return membership
 
-    def _expelled(self, revoked: frozenset[PeerId]) -> Iterator[PeerId]:
-        """Yield the revoked peers and those whose certificates they issued."""
-        yield from revoked - {self._me}
-        for peer, chain in list(self._certificates()) if revoked else ():
-            if peer not in revoked and read_chain(chain).issuer in revoked:
-                yield peer
-
     def _slots(self) -> Iterator[int]:
-        yield self._renewer.membership.member.slot
+        yield self.membership.member.slot
         yield from (read_chain(chain).slot for _, chain in self._certificates())
 
     # -- certificates --------------------------------------------------------------------------------
@@ -448,7 +442,7 @@ class MembershipManager:
 
     def _certify_founder(self) -> None:
         """Replace the certificate of a founder that joined again: voiding its issuer would lock it out."""
-        if self._renewer.membership.member.issuer and self.admission and self._folder.root():
+        if self.membership.member.issuer and self.admission and self._folder.root():
             self._renewer.membership = self.admission.enroll(self._me, Role.ISSUER)
             self._on_renewal(self._renewer.membership)
 
@@ -456,12 +450,19 @@ class MembershipManager:
         """Yield issuers by preference: this node, connected peers, the rest, then likely stewards."""
         if self._own_admission() is not None:
             yield self._me
-        issuers = [peer for peer, chain in self._certificates() if self._may_issue(peer, chain)]
+        issuers = self._other_issuers()
         up = set(self._transport.connected)
         yield from sorted(issuers, key=lambda peer: (peer not in up, peer))
         yield from islice(
             (one for one in self.stewardship.likely_stewards() if one not in issuers), ISSUERS_MAX
         )
+
+    def _other_issuers(self) -> list[PeerId]:
+        return [peer for peer, chain in self._certificates() if self._may_issue(peer, chain)]
+
+    def _may_be_online(self, peer: PeerId) -> bool:
+        """A server is always on, but in a large swarm it is not everybody's neighbour."""
+        return peer in self._transport.connected or any(one.peer == peer for one in self.state.servers)
 
     def _own_admission(self) -> Admission | None:
         """Return what this node can renew its own certificate with.
@@ -506,7 +507,7 @@ class MembershipManager:
         admission = self._own_admission()
         assert admission is not None
         # An issuer that returns after its own certificate has expired needs no invite.
-        return admission.renew(replace(self._renewer.membership.member, expires=admission.issuer.expires))
+        return admission.renew(replace(self.membership.member, expires=admission.issuer.expires))
 
     def _on_renewal(self, membership: Membership) -> None:
         self._folder.save_membership(membership)

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Checkup, Finding
+from p2ptrain.control.overview import Pace
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
@@ -20,6 +21,7 @@ from p2ptrain.daemon.peers.membership import MembershipManager
 from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.peers.reachability import NatTraversal, is_only_here, own_addresses
 from p2ptrain.daemon.peers.relaying import relay_limits, relay_trouble
+from p2ptrain.daemon.peers.removal_notices import RemovalNotices
 from p2ptrain.daemon.peers.server_search import ServerSearch
 from p2ptrain.daemon.peers.versions import VersionWatch
 from p2ptrain.daemon.public.servers import ServerConnector
@@ -35,7 +37,14 @@ from p2ptrain.net.admission.succession import OnlineMember
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.transport import Transport
-from p2ptrain.net.trust.certificates import Clock, Membership, SwarmVerifier, read_chain, wall_clock
+from p2ptrain.net.trust.certificates import (
+    Clock,
+    MemberCertificate,
+    Membership,
+    SwarmVerifier,
+    read_chain,
+    wall_clock,
+)
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Contact, Message
@@ -67,6 +76,7 @@ class SwarmNetwork:
     Attributes:
         membership: this node's current certificates.
         on_connect: each is called when a peer connects.
+        pace: returns the run's measured pace, which newcomers are told.
     """
 
     def __init__(
@@ -94,12 +104,12 @@ class SwarmNetwork:
             identity,
             lambda: self.contacts.certificates(),
             self._renewed,
-            self._on_revoked,
+            self._on_removed,
             lambda *offence: self._driver.offended(*offence),
             self.is_refused,
         )
         root = self.membership.root
-        verifier = SwarmVerifier(root, self.is_refused, distrusted=self.manager.revokes)
+        verifier = SwarmVerifier(root, self.is_refused, void=self.manager.voids)
         self.opener = Opener(verifier, self.membership.swarm, codec)
         self.contacts = ContactBook(folder, self.opener)
         record = folder.record()
@@ -107,12 +117,15 @@ class SwarmNetwork:
             None, identity.peer, record.manifest, record.manifest_signature, self._introductions
         )
         self._join_server.outcome = lambda: outcome.read(folder)
+        self.pace: Callable[[], Pace | None] = lambda: None
+        self._join_server.pace = lambda: self.pace()
         self.join_requests = JoinApproval(identity.peer, folder, self._join_server, self.is_refused)
         self.keeper = WeightKeeper(folder, lambda: self.manager.state.succession, trains=contact.trains)
         self.manager.stewardship.online = self._online
         self._seen_online: dict[PeerId, OnlineMember] = {}
         self.on_connect: list[Callable[[PeerId], None]] = []
         self._background = Background()
+        self._notices = RemovalNotices(self.manager, self.contacts)
         self._driver: Driver
         self.transport: Transport
         self.discovery: LanService
@@ -128,9 +141,14 @@ class SwarmNetwork:
             driver,
             blobs=self._folder.blobs,
             reception=self._join_server,
-            routes=[*self.manager.routes(), *self.join_requests.routes(), *self.keeper.routes()],
+            routes=[
+                *self.manager.routes(),
+                *self.join_requests.routes(),
+                *self.keeper.routes(),
+                *self._notices.routes(),
+            ],
             refused=lambda peer: self._copies.stands_back or self.is_refused(peer),
-            distrusted=self.manager.revokes,
+            void=self.manager.voids,
             allow=self._may_dial,
             relay=self._relay_bounds(),
         )
@@ -154,11 +172,11 @@ class SwarmNetwork:
         )
         self.manager.attach(self.transport, self._join_server, is_bootstrap=not self._contact.trains)
         self.transport.blobs.kept = self._folder.kept
-        driver.transport = self.transport
+        driver.transport = self._notices.transport = self.transport
         me, slot = self._identity.peer, self.membership.member.slot
         driver.slot_of = lambda peer: slot if peer == me else self.contacts.slot_of(peer)
         driver.on_connect = self._on_connect
-        driver.on_disconnect = self.manager.on_disconnect
+        driver.on_disconnect = self._notices.on_disconnect
 
     @property
     def swarm_name(self) -> str:
@@ -223,6 +241,7 @@ class SwarmNetwork:
 
     async def close(self) -> None:
         """Close all connections gracefully and save the contacts."""
+        await self._notices.close()
         await self._background.cancel()
         await self.manager.close()
         await asyncio.gather(self.nat.close(), self.transport.close())
@@ -273,7 +292,7 @@ class SwarmNetwork:
     def refusal_warning(self) -> str:
         """Why members refuse this node, or an empty string if none is known to."""
         now = wall_clock()
-        return clock_warning(now) if now < self.membership.begins else self.manager.refusal_warning
+        return clock_warning(now) if now < self.membership.begins else self.manager.removal
 
     def troubles(self) -> list[Finding]:
         """Return what keeps this node's work from other members, each with its remedy."""
@@ -380,8 +399,12 @@ class SwarmNetwork:
         logger.info("advertising this computer at %s", ", ".join(addresses))
         self.announce(addresses=addresses)
 
-    def _on_revoked(self, peer: PeerId) -> None:
-        """Discard what a revoked peer has reported. Its connection is already closed."""
+    def _on_removed(self, member: MemberCertificate) -> None:
+        """Tell a removed member, hang up, and discard what it has reported."""
+        peer = member.peer
+        if peer in self.transport.connected:
+            self._notices.tell(member)
+        self.transport.hangup(peer, "the swarm has revoked it")
         self.contacts.forget(peer)
         if peer in self._driver.node.members:
             self._driver.offended(peer, Offence.FOREIGN, "the swarm revoked it")

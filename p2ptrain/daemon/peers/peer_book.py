@@ -1,16 +1,18 @@
 """The user's aliases and bans for other members."""
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
 from p2ptrain.control.api import Done, PeerCommand
+from p2ptrain.daemon.peers.member_names import find_member
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, writing
-from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text, short
+from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text
 from p2ptrain.system import durable
 
 
@@ -72,14 +74,15 @@ class PeerBook:
 
 
 def apply_peer_command(
-    folder: SwarmFolder, book: PeerBook, here: PeerId, command: PeerCommand
+    folder: SwarmFolder, book: PeerBook, here: PeerId, command: PeerCommand, names: Mapping[str, str]
 ) -> tuple[PeerId, Done]:
-    """Apply a ban or an alias, and return the peer and a confirmation.
+    """Apply a ban or an alias, and return the peer and a confirmation. `names` are a running daemon's.
 
     Raises:
         ConfigError: there is no such peer, or it is this computer.
     """
-    peer = folder.find_member(command.peer)
+    member = find_member(folder, command.peer, names, book.aliases)
+    peer = member.peer
     if peer == here:
         raise ConfigError("that is this computer", "to rename it, run `p2ptrain config set name NAME`")
     book.change(peer, ban=command.ban, alias=command.alias)
@@ -89,4 +92,4 @@ def apply_peer_command(
     if command.alias is not None:
         alias = book.aliases.get(peer_text(peer))
         done.append(f"is called {alias} here" if alias else "no longer has an alias")
-    return peer, Done(f"{short(peer)} {', '.join(done) or 'is unchanged'}")
+    return peer, Done(f"{member} {', '.join(done) or 'is unchanged'}")

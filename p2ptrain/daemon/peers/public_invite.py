@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-from p2ptrain.daemon.public.owners import is_owner
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.admission.invite import Invite, decode_invite
 from p2ptrain.net.admission.swarm_state import Profile
@@ -22,9 +21,9 @@ def public_invite(profile: Profile, swarm: SwarmId, is_withdrawn: Callable[[byte
 
 
 def invite_to_pass_on(folder: SwarmFolder) -> Invite | None:
-    """Return the public invite, if there is one and this member cannot make invites of its own."""
+    """Return the public invite, if the swarm has one."""
     state = folder.swarm_state()
-    if state.profile is None or folder.root() is not None or is_owner(folder):
+    if state.profile is None:
         return None
     withdrawn = {*state.invites, *folder.tally().withdrawn}
     return public_invite(state.profile, folder.swarm, lambda key: key in withdrawn)

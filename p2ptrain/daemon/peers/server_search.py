@@ -85,7 +85,7 @@ class ServerSearch:
     @property
     def trouble(self) -> Finding | None:
         """Why no server has been connected for a while, and what to do about it."""
-        if self._lost is None or self._has_server() or self._manager.revokes(self._here):
+        if self._lost is None or self._has_server() or self._manager.removal:
             return None
         place, since = self._lost
         if loop_time() - since < WARN_AFTER_S:

@@ -4,6 +4,7 @@ POST /credit/notice     whether the receiver's work was taken in -> nil
 POST /credit/receipt    the sender's record -> `ReceiptReply`
 POST /credit/changes    the last `StoreChanges`, without versions -> the next
 POST /credit/records    authors -> their records
+POST /credit/work       nil -> `ModelWork`
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from typing import Any
 
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from p2ptrain.control.api import DeviceView
 from p2ptrain.daemon.driver import Driver
@@ -22,11 +24,13 @@ from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.home.credit_files import CreditFiles
 from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.membership.credit import model_work
 from p2ptrain.membership.credit.collector import (
     ROUND_S,
     CreditCollector,
     ReceiptReply,
 )
+from p2ptrain.membership.credit.model_work import ModelWork, Place
 from p2ptrain.membership.credit.records import (
     BOOTSTRAP_BYTES_MAX,
     CHANGES_MAX,
@@ -107,6 +111,8 @@ class CreditService:
         self._collector = CreditCollector(self._files.book(), self._store, setup.settings, _unix_s)
         if tokens:
             self._collector.meter.example_worth = setup.manifest.example_tokens / tokens
+        self._work, self._example_tokens, self._stage = self._files.model_work(), tokens, folder.stage()
+        self._saved_work = self._work.place
         self._refresh()
         self._background = Background()
         self._requests = Buckets(2.0, 32, limits.PEERS_MAX)
@@ -124,18 +130,21 @@ class CreditService:
                 self._route("receipt", bytes, self._serve_receipt),
                 self._route("changes", StoreChanges, lambda _, last: self._store.changes(last)),
                 self._route("records", list[PeerId], self._serve_records),
+                self._route("work", object, lambda *_: self._work),
             ]
         )
 
     # -- views ---------------------------------------------------------------------------------------
 
     def own(self) -> OwnCredit:
-        return self._collector.view(loop_time())
+        own = self._collector.view(loop_time())
+        return replace(own, row=own.row and self._work.row_with(own.row, self._example_tokens))
 
     def table(self) -> CreditTable:
         """Return all rows. The result is cached for a millisecond per row."""
         if loop_time() >= self._table_until:
-            self._table = self._store.table(_unix_s(), self._network.manager.revokes)
+            table = self._store.table(_unix_s(), self._network.manager.revokes)
+            self._table = self._work.shown_in(table, self._example_tokens)
             self._table_until = loop_time() + len(self._table.rows) / 1000
         return self._table
 
@@ -155,7 +164,8 @@ class CreditService:
         return len(self._node.members) == 1
 
     def row(self, credit_id: str) -> CreditRow | None:
-        return self._store.row(credit_id, self._network.manager.revokes)
+        row = self._store.row(credit_id, self._network.manager.revokes)
+        return row and self._work.row_with(row, self._example_tokens)
 
     def fresh_table(self) -> CreditTable:
         self._table_until = -math.inf
@@ -181,11 +191,14 @@ class CreditService:
                 if self.collects:
                     await self._collect(is_full=True)
         self._save(self._files.save_records, self._store.records.values())
+        self._count_work()
+        self._save_work()
 
     async def _tick(self) -> None:
         collector, store = self._collector, self._store
         collecting: asyncio.Task[None] | None = None
         while True:
+            self._count_work()
             while collector.notices:
                 self._background.start(self._notify(*collector.notices.popitem()))
             if collecting is None or collecting.done():
@@ -196,7 +209,24 @@ class CreditService:
             if may_save and store.cursor != self._saved_cursor:
                 self._saved_at, self._saved_cursor = loop_time(), store.cursor
                 self._save(self._files.save_records, store.records.values())
+                self._save_work()
             await asyncio.sleep(TICK_S)
+
+    def _count_work(self) -> None:
+        board, meter = self._node.context.board, self._collector.meter
+        workers: set[PeerId] = set()
+        while board.counted:
+            counted = board.counted.popleft()
+            examples = {peer: round(one * meter.example_worth) for peer, one in counted.examples.items()}
+            self._work.add(Place(self._stage, board.rollbacks, counted.work), examples, _unix_s())
+            workers |= examples.keys()
+        if not self._trains:
+            meter.on_counted(sorted(workers), has_ended=board.has_ended)
+
+    def _save_work(self) -> None:
+        if self._work.place != self._saved_work:
+            self._saved_work = self._work.place
+            self._save(self._files.save_model_work, self._work)
 
     def _refresh(self) -> bool:
         """Pass on the user's settings, and return whether they changed."""
@@ -217,7 +247,8 @@ class CreditService:
     # -- requests ------------------------------------------------------------------------------------
 
     async def _ask[T](self, peer: PeerId, name: str, value: object, kind: type[T]) -> T:
-        data, bytes_max = msgspec.msgpack.encode(value), (BATCH + 1) * RECORD_BYTES_MAX
+        data = msgspec.msgpack.encode(value)
+        bytes_max = max((BATCH + 1) * RECORD_BYTES_MAX, model_work.BYTES_MAX)
         reply = await ask(self._network.transport, "POST", peer, PATH + name, data=data, bytes_max=bytes_max)
         if reply.status != 200:
             raise UnreachableError(f"status {reply.status}")
@@ -281,6 +312,10 @@ class CreditService:
                         await self._pull(peer)
 
     async def _pull(self, peer: PeerId) -> None:
+        context = self._node.context
+        if context.manifest.has_history and peer in context.board.brief.trusted:
+            theirs = await self._ask(peer, "work", None, ModelWork)
+            self._work = max(theirs, self._work, key=lambda one: one.total)
         while True:
             changes = await self._ask(peer, "changes", self._cursors.get(peer, StoreChanges()), StoreChanges)
             wanted = [version.author for version in changes.versions if self._store.lacks(version)]

@@ -72,7 +72,7 @@ def confirm_votes(folder: SwarmFolder) -> bool:
 
     def confirm(state: SwarmState) -> SwarmState:
         for peer in sorted(tally.revoked)[: max(0, CONFIRMED_PEERS_MAX - len(state.peers))]:
-            state = state.revoke(peer)
+            state = state.revoke(peer, tally.retired.get(peer, 0))
         for key in sorted(tally.withdrawn)[: max(0, CONFIRMED_INVITES_MAX - len(state.invites))]:
             state = state.revoke_invite(key)
         return replace(state, succession=tally.confirmed_rules(int(wall_clock().timestamp())))
@@ -107,6 +107,7 @@ def cast_vote(folder: SwarmFolder, motion: Motion) -> str:
 def describe_motion(motion: Motion) -> str:
     return {
         VoteAction.REVOKE: "revoke {}",
+        VoteAction.REVOKE_COMPROMISED: "revoke {} and those it has admitted",
         VoteAction.READMIT: "readmit {}",
         VoteAction.WITHDRAW_INVITE: "revoke the invite {}",
         VoteAction.INVITE: "accept a new invite",

@@ -140,6 +140,10 @@ class Stewardship:
         self._standby = self._folder.standby()
         self._merge(self._folder.tally().votes)
 
+    def hear(self, votes: Iterable[OwnerVote]) -> None:
+        """Count votes that have come another way. Raises RemoteProtocolError if one is forged."""
+        self._merge(votes)
+
     def greet(self, peer: PeerId) -> None:
         if self.tally.rules is not None:
             self._background.start(self._compare(peer))

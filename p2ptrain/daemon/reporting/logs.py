@@ -193,7 +193,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "trainer_ready": ("the trainer is ready: {parameters} parameters, step {step}",),
     "trainer_stopped": ("{reason}",),
     "trainer_lost": ("the trainer exited: {reason}",),
-    "confirmed": ("{peer} has confirmed the work that no judge had watched",),
+    "confirmed": ("{peer} has confirmed the work that nobody had checked",),
     "spot_checked": ("spot-checked other members' work: {scores}",),
     "saved": ("saved step {step}",),
     "tested": ("on test data: loss {loss}, accuracy {accuracy}",),

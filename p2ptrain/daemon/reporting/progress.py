@@ -6,6 +6,7 @@ Everything is kept ready, so that `status` never waits for the trainer.
 import asyncio
 import math
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from statistics import fmean, median_low
@@ -13,6 +14,7 @@ from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from p2ptrain.control.api import Account, Contribution, Progress, RecentSample
 from p2ptrain.control.overview import Outcome, Overview
@@ -119,6 +121,7 @@ class ProgressRecord(Struct):
     measured: UnixTime | None = None
     marks: daily_pace.Marks = []
     steps_per_s: Annotated[float, Meta(ge=0)] = 0.0
+    step_s: Annotated[float, Meta(ge=0)] = 0.0
 
 
 class ProgressTracker:
@@ -128,6 +131,7 @@ class ProgressTracker:
         sample: what a language model wrote last.
         account: the run as a whole, which `AccountService` sets.
         outcome, manifest: how it has ended, and its latest goal. `OutcomeExchange` sets them.
+        authors: counts the members whose summaries are here.
     """
 
     def __init__(self, folder: Path, node: Node, trainer: TrainerProcess, stage: int = 1) -> None:
@@ -135,6 +139,7 @@ class ProgressTracker:
         self.sample: RecentSample | None = None
         self.account: Account | None = None
         self.outcome: Outcome | None = None
+        self.authors: Callable[[], int] = int
         self._file, self._node, self._trainer = folder / FILE, node, trainer
         self.manifest = node.setup.manifest
         self._record = load_record(self._file, "all" if self.manifest.swarm_steps else "each")
@@ -152,9 +157,11 @@ class ProgressTracker:
 
     def overview(self, progress: Progress | None = None) -> Overview:
         """`progress` is the `view`, if that is at hand."""
-        return overview_of(
+        view = overview_of(
             self.manifest, self.account or Account(), self.outcome, progress or self.view(), self.computers()
         )
+        added = self.authors() - self.outcome.learnt_from if self.outcome else 0
+        return replace(view, added=max(0, added))
 
     def view(self) -> Progress:
         node, manifest, record = self._node.view(loop_time(), with_peers=False), self.manifest, self._record
@@ -210,6 +217,8 @@ class ProgressTracker:
             token_bytes=token_bytes.get("validation", 0.0),
             test_token_bytes=token_bytes.get("test", 0.0),
             stage=self._stage,
+            last_per_s=record.steps_per_s,
+            step_s=record.step_s,
         )
 
     def _depends_on_absent(self) -> bool:
@@ -230,16 +239,19 @@ class ProgressTracker:
         is_advancing = self._record.advanced is not None and now - self._record.advanced < OLD_S
         if not (self.account and manifest.has_history and manifest.swarm_steps and is_advancing):
             return None
-        speeds = [
-            one.examples_per_s for one in self.account.members if one.is_online and one.state == "training"
-        ]
-        known = [one for one in speeds if one >= _SPEED_MIN]
-        batch = manifest.step_tokens / manifest.example_tokens
-        speed = len(speeds) * fmean(known) / batch if known else None
+        step_s = self._members_step_s()
+        speed = self.computers() / step_s if step_s else None
         if speed and manifest.plan and manifest.dates:
             least = speed * manifest.tokens / manifest.dates.tokens_max
             return max(least, min(speed, manifest.plan.people / manifest.plan.step_s))
         return speed
+
+    def _members_step_s(self) -> Seconds | None:
+        """Return the time of a step at the mean speed of those who train now; None if that is not known."""
+        members = self.account.members if self.account and self.manifest.step_tokens else ()
+        speeds = [one.examples_per_s for one in members if one.is_online and one.state == "training"]
+        known = [one for one in speeds if one >= _SPEED_MIN]
+        return self.manifest.step_tokens / self.manifest.example_tokens / fmean(known) if known else None
 
     def contribution(self) -> Contribution:
         """Return this node's share of the samples that members have reported."""
@@ -326,6 +338,7 @@ class ProgressTracker:
         if steps and steps != record.steps:
             record.advanced = now if steps > record.steps else record.advanced
             record.steps = steps
+        record.step_s = self._members_step_s() or record.step_s
         return (steps, members) if steps else None
 
     async def _sample_in_turn(self) -> None:

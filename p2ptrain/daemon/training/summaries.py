@@ -138,6 +138,9 @@ class SummaryExchange:
         finally:
             await self._background.cancel()
 
+    def count_authors(self) -> int:
+        return sum(one.entry.summary is not None for one in self._store.entries.values())
+
     def _tick(self) -> None:
         connected, now = self._network.transport.connected, loop_time()
         self._peers = {peer: self._peers.get(peer) or Conversation() for peer in connected}
@@ -166,7 +169,7 @@ class SummaryExchange:
         return peer in self._network.manager.state.dropped or peer in self._book.banned
 
     def _is_refused(self, signed: SignedEntry) -> bool:
-        is_void = home_summaries.is_void(signed, self._network.manager.revokes)
+        is_void = self._network.manager.revocations.removes(signed.member)
         return is_void or self._is_left_out(signed.entry.author)
 
     def _follow_decisions(self) -> None:

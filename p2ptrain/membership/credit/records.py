@@ -324,7 +324,7 @@ class CreditStore:
 
     def table(self, unix_s: float, revoked: Callable[[PeerId], bool] = lambda _: False) -> CreditTable:
         rows = [row for origin in self._holders if (row := self.row(origin, revoked))]
-        return CreditTable(week_name(week_of(unix_s)), tuple(sorted(rows, key=_rank)))
+        return CreditTable(week_name(week_of(unix_s)), tuple(sorted(rows, key=rank)))
 
     def _put(self, stored: StoredRecord) -> None:
         author = stored.version.author
@@ -351,10 +351,10 @@ class CreditStore:
         """Evict those with the least credit. Opt-outs have none, so they get half the room to themselves."""
         opt_outs = sum(len(one.raw) + ENTRY_BYTES for one in self.records.values() if one.hidden)
         hidden = 2 * opt_outs > self.size_bytes
-        ranked = sorted(self.records.values(), key=lambda one: (one.hidden == hidden, _rank(one.confirmed)))
+        ranked = sorted(self.records.values(), key=lambda one: (one.hidden == hidden, rank(one.confirmed)))
         while self.size_bytes > 0.95 * self._bytes_max:
             self._remove(ranked.pop().version.author)
 
 
-def _rank(row: CreditRow) -> tuple[int, int, int, str]:
-    return -row.total.checked, -row.total.training_s, -row.total.online_s, row.id
+def rank(row: CreditRow) -> tuple[list[int], str]:
+    return [-figure for figure in row.total.merit], row.id

@@ -10,13 +10,14 @@ CARDS = ("none", "cpu", "apple", "gpu", "gpu-small", "gpu-medium", "gpu-large")
 
 
 class Figures(Struct, frozen=True, gc=False):
-    """Checked work and the two times are credit. The rest cannot be verified, and affects no rank.
+    """Work in the model, checked work and the two times are credit. The rest affects no rank.
 
     examples: trained on, by the member's own count.
     served_bytes: the weights that peers say they downloaded.
     training_s: the part of `online_s` in which peers kept taking in new weights from the member.
     checked: the examples that passed other members' spot checks; 0 in a swarm that has none.
     checked_tokens: the same in tokens; 0 unless the task is `text`.
+    in_model, in_model_tokens: the work that has gone into the model, checked or not; 0 unless under `diloco`.
     """
 
     examples: int = 0
@@ -25,6 +26,13 @@ class Figures(Struct, frozen=True, gc=False):
     training_s: int = 0
     checked: int = 0
     checked_tokens: int = 0
+    in_model: int = 0
+    in_model_tokens: int = 0
+
+    @property
+    def merit(self) -> tuple[int, int, int, int]:
+        """What members are ranked by. The greatest comes first."""
+        return max(self.in_model, self.checked), self.checked, self.training_s, self.online_s
 
 
 class CreditRow(Struct, frozen=True, gc=False):
@@ -48,7 +56,7 @@ class CreditRow(Struct, frozen=True, gc=False):
 
 
 class CreditTable(Struct, frozen=True):
-    """The current week, and the members' credit with the most checked work, then training time, first."""
+    """The current week, and the members' credit in the order of `merit`."""
 
     week: str
     rows: tuple[CreditRow, ...] = ()

@@ -121,6 +121,14 @@ class WorkMeter:
     def grant_ms(self) -> int:
         return max(GRANT_MS, self._blob_bytes // SLOWEST_BYTES_PER_MS)
 
+    def on_counted(self, peers: Iterable[PeerId], *, has_ended: bool) -> None:
+        """Time the members whose work a server's history counts. It may be their only witness."""
+        for peer in peers:
+            self.finished_at = math.inf
+            self._owe(peer, is_taken_in=True)
+        if has_ended:
+            self.finished_at = min(self.finished_at, self.now)
+
     def _on_ready(self, event: inputs.TrainerReady) -> None:
         self._blob_bytes, self._samples = event.blob_bytes, event.samples
         if self.finished_at == -math.inf:  # a finished node also loads a trainer, to serve late peers

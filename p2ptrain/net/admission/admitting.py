@@ -5,6 +5,7 @@ Renewal needs no invite, because mutual TLS has proved the membership. This modu
 
 import itertools
 import struct
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
 from enum import StrEnum
@@ -13,7 +14,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain.control.overview import Outcome
+from p2ptrain.control.overview import Outcome, Pace
 from p2ptrain.net.admission.invite import (
     INVITE_DOMAIN,
     JOIN_DOMAIN,
@@ -42,6 +43,7 @@ from p2ptrain.protocol.types import PeerId, Seconds, peer_text, short
 
 _REQUEST = struct.Struct(f">{TERMS.size}s32s64s32s64s")
 JOIN_REQUEST_BYTES = _REQUEST.size
+ID_BYTES = 32
 MANIFEST_BYTES_MAX = 64 * limits.KIB
 
 PUBLIC_PER_S, PUBLIC_BURST = 1 / 6, 120
@@ -115,6 +117,7 @@ class Welcome(Struct, frozen=True):
     """An issuer's reply to a new member. `contacts` are signed contacts of other members.
 
     `state` is the signed swarm state, if the issuer sends it, and `outcome` its word that the run has ended.
+    `pace` is what it has measured of the run's speed.
     """
 
     membership: Membership
@@ -126,6 +129,7 @@ class Welcome(Struct, frozen=True):
     ] = ()
     state: Annotated[bytes, Meta(max_length=STATE_BYTES_MAX)] = b""
     outcome: Outcome | None = None
+    pace: Pace | None = None
 
 
 class Admitted(Struct, frozen=True):
@@ -149,15 +153,31 @@ class AdmissionBook(Struct, frozen=True):
     """The members an issuer has admitted, keyed by peer text, and the invites it no longer accepts.
 
     `forgotten` counts, for each invite, the members that were dropped to make room.
+    `elsewhere` counts what other issuers have admitted, by the issuer's id followed by the invite's key.
     """
 
     members: dict[str, Admitted] = {}
     revoked: tuple[bytes, ...] = ()
     forgotten: dict[bytes, int] = {}
+    elsewhere: dict[bytes, int] = {}
 
     def uses(self, invite: bytes) -> int:
-        """Return how many peers an invite admitted."""
-        return self.forgotten.get(invite, 0) + sum(entry.invite == invite for entry in self.members.values())
+        """Return how many peers an invite has admitted, here and at other issuers."""
+        return self.all_uses()[invite]
+
+    def all_uses(self) -> Counter[bytes]:
+        counts = self._own_uses()
+        for key, count in self.elsewhere.items():
+            counts[key[ID_BYTES:]] += count
+        return counts
+
+    def counts_by_issuer(self, here: PeerId) -> dict[bytes, int]:
+        """Return the newest counts of all issuers, in the form of `elsewhere`."""
+        own = {here + invite: count for invite, count in self._own_uses().items() if invite}
+        return _newest(self.elsewhere | own)
+
+    def _own_uses(self) -> Counter[bytes]:
+        return Counter(self.forgotten) + Counter(entry.invite for entry in self.members.values())
 
     def with_room(self, now: float) -> AdmissionBook:
         """Return the book without its oldest public entries and, if it is full, without expired members."""
@@ -169,10 +189,14 @@ class AdmissionBook(Struct, frozen=True):
         for name in gone:
             invite = members.pop(name).invite
             counts[invite] = counts.pop(invite, 0) + 1
-        return AdmissionBook(members, self.revoked, dict(list(counts.items())[-COUNTS_MAX:]))
+        return msgspec.structs.replace(self, members=members, forgotten=_newest(counts))
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
+
+
+def _newest(counts: dict[bytes, int]) -> dict[bytes, int]:
+    return dict(list(counts.items())[-COUNTS_MAX:])
 
 
 def decode_book(data: bytes) -> AdmissionBook:
@@ -253,13 +277,16 @@ class Admission:
         self.voted = voted
         self._public_rate = TokenBucket(PUBLIC_PER_S, PUBLIC_BURST)
 
-    def admit(self, request: bytes, here: PeerId, known: MemberCertificate | None = None) -> Membership:
+    def admit(
+        self, request: bytes, here: PeerId, known: MemberCertificate | None = None, rivals: int = 0
+    ) -> Membership:
         """Handle a join request. A returning peer gets a new certificate without using up the invite.
 
         Args:
             request: untrusted bytes.
             here: this node, or the member that forwarded it. A request signed for another is rejected.
             known: the sender's current certificate, if it is already a member.
+            rivals: the joins by this invite on which other issuers are deciding now.
         """
         asked = check_request(request, self.issuer.root_key, here, self.voted)
         peer, key, now = asked.peer, asked.key, self._clock().timestamp()
@@ -272,6 +299,8 @@ class Admission:
                 raise JoinRefusedError(Refusal.BUSY)
             if asked.uses is not None and self.book.uses(key) >= asked.uses:
                 raise JoinRefusedError(Refusal.USED_UP)
+            if asked.uses is not None and self.book.uses(key) + rivals >= asked.uses:
+                raise JoinRefusedError(Refusal.BUSY)
         slot = known.slot if known is not None and known.peer == peer else None
         return self.enroll(peer, asked.role, key, slot, public=asked.uses is None)
 
@@ -303,6 +332,13 @@ class Admission:
         self._record(member.peer, entry, now)
         is_invited = member.is_invited or entry.is_invited
         return self.issuer.certify(member.peer, member.role, member.slot, now, is_invited=is_invited)
+
+    def hear(self, counts: dict[bytes, int]) -> None:
+        """Take in other issuers' counts, which only ever grow."""
+        known = self.book.elsewhere
+        if news := {key: count for key, count in counts.items() if count > known.get(key, 0)}:
+            self.book = msgspec.structs.replace(self.book, elsewhere=_newest(known | news))
+            self._save(self.book)
 
     def _entry(self, peer: PeerId, role: Role, invite: bytes) -> Admitted | None:
         """Return a peer's entry. An issuer that was only renewed here has yet to use its invite."""

@@ -15,12 +15,13 @@ import ipaddress
 import itertools
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 
+import aiohttp
 from aiohttp import web
 
-from p2ptrain.control.overview import Outcome
+from p2ptrain.control.overview import Outcome, Pace
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, AddressFilter, parse_address, plain_host
 from p2ptrain.net.admission.admitting import (
@@ -29,9 +30,11 @@ from p2ptrain.net.admission.admitting import (
     JoinRefusedError,
     Refusal,
     Welcome,
+    check_request,
     is_public_request,
 )
 from p2ptrain.net.admission.invite import EntryPoint, Invite
+from p2ptrain.net.admission.invite_uses import InviteUses
 from p2ptrain.net.admission.swarm_state import read_state
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
 from p2ptrain.net.channel.versions import OtherProtocolError
@@ -47,9 +50,11 @@ from p2ptrain.net.reach.client import (
     reply_with,
 )
 from p2ptrain.net.reach.connector import PeerConnector, connect, race
+from p2ptrain.net.reach.identify import identify
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import (
     Clock,
+    MemberCertificate,
     Membership,
     check_member,
     manifest_is_signed,
@@ -132,8 +137,10 @@ class JoinServer:
     Attributes:
         forward: gets a certificate from an issuer; None if this node does not forward requests.
         stand_in: returns a steward's admission if it may handle a request made for the given member.
+        uses: counts the uses of invites with other issuers; None if this node counts alone.
         state: returns the signed swarm state.
         outcome: returns how the run has ended, if it has.
+        pace: returns the run's measured pace, if it has one.
     """
 
     def __init__(
@@ -154,8 +161,10 @@ class JoinServer:
         self._renewal_rates = Buckets(RENEWALS_PER_S, RENEWALS_BURST, limits.PEERS_MAX)
         self.stand_in: Callable[[bytes, PeerId], Awaitable[Admission | None]] | None = None
         self.forward: Callable[[bytes], Awaitable[Membership]] | None = None
+        self.uses: InviteUses | None = None
         self.state: Callable[[], bytes] = bytes
         self.outcome: Callable[[], Outcome | None] = lambda: None
+        self.pace: Callable[[], Pace | None] = lambda: None
 
     @property
     def admits(self) -> bool:
@@ -168,7 +177,9 @@ class JoinServer:
 
     def welcome(self, membership: Membership) -> Welcome:
         contacts = tuple(self._contacts())[: limits.CONTACTS_PER_MESSAGE_MAX]
-        return Welcome(membership, *self._signed_manifest, contacts, self.state(), self.outcome())
+        return Welcome(
+            membership, *self._signed_manifest, contacts, self.state(), self.outcome(), self.pace()
+        )
 
     async def _serve_join(self, request: web.Request) -> Welcome:
         if not self.admits:
@@ -180,7 +191,7 @@ class JoinServer:
         if is_public_request(body):
             _limit(self._public_rates, network)
         if admission := await self._admission_for(body, self._here):
-            return self.welcome(admission.admit(body, self._here, known))
+            return self.welcome(await self._admit(admission, body, self._here, known))
         if self.forward is None or known is not None:
             raise web.HTTPNotFound
         return self.welcome(await self.forward(body))
@@ -189,8 +200,19 @@ class JoinServer:
         body, member = await _read_request(request), peer_of(request)
         _limit(self._forwarded_rates, member)
         if admission := await self._admission_for(body, member):
-            return admission.admit(body, member)
+            return await self._admit(admission, body, member)
         raise web.HTTPNotFound
+
+    async def _admit(
+        self, admission: Admission, request: bytes, here: PeerId, known: MemberCertificate | None = None
+    ) -> Membership:
+        if self.uses is None:
+            return admission.admit(request, here, known)
+        asked = check_request(request, admission.issuer.root_key, here, admission.voted)
+        async with nullcontext(0) if asked.uses is None else self.uses.deciding(asked.key) as rivals:
+            membership = admission.admit(request, here, known, rivals)
+        self.uses.share()
+        return membership
 
     async def _renew(self, request: web.Request) -> Membership:
         if self.admission is None:
@@ -305,7 +327,7 @@ async def join(
         async for issuer, entry_points in turns:
             try:
                 async with asyncio.timeout(JOIN_S):
-                    reply = await _ask(issuer, entry_points, invite.request(identity, issuer), allow)
+                    reply = await _ask_whoever_is_there(issuer, entry_points, invite, identity, allow)
                 return check_welcome(reply, invite.swarm, identity.peer, clock)
             except RefusedError as error:
                 refused = refused or error
@@ -387,6 +409,33 @@ async def _is_reachable(
                 opened.close()
                 return True
     return False
+
+
+async def _ask_whoever_is_there(
+    issuer: PeerId, entry_points: list[EntryPoint], invite: Invite, identity: Identity, allow: AddressFilter
+) -> bytes:
+    """Ask an issuer, or the member that has taken its place, as a new server does under the old one's name.
+
+    An impostor gains nothing: the request holds only for its own id, and the reply must lead to the root.
+    """
+    try:
+        return await _ask(issuer, entry_points, invite.request(identity, issuer), allow)
+    except aiohttp.ClientConnectorCertificateError:
+        found = await asyncio.gather(*map(resolve_entry, entry_points))
+        addresses = [one for one in map(parse_address, itertools.chain(*found)) if allow(one)]
+        context = tls.joining_context(invite.root_key)
+
+        async def ask_heir(address: Address) -> tuple[PeerId, Address]:
+            try:
+                return await identify(address, context), address
+            except UnreachableError as error:
+                raise ConnectionError(error.message) from None
+
+        if answer := await race([partial(ask_heir, one) for one in addresses[: limits.ADDRESSES_MAX]], 0.0):
+            heir, (host, port) = answer
+            with suppress(OSError, aiohttp.ClientError):  # it is not of this swarm
+                return await _ask(heir, [EntryPoint(host, port, heir)], invite.request(identity, heir), allow)
+        raise
 
 
 async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, allow: AddressFilter) -> bytes:

@@ -14,7 +14,7 @@ from p2ptrain.net.admission.invite import decode_invite
 from p2ptrain.net.admission.swarm_state import Profile, SwarmState
 from p2ptrain.protocol.errors import InviteError
 
-SETS = frozenset({"peers", "invites", "issuers", "servers", "owners", "pages", "dropped"})
+SETS = frozenset({"peers", "invites", "issuers", "servers", "owners", "pages", "dropped", "retired"})
 """The fields whose elements are added and removed one at a time."""
 
 RUN = ("aim", "tokens", "corners", "ends_at", "stage", "manifest")

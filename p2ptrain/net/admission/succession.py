@@ -14,7 +14,9 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.net.admission.revocations import Retired, Revocations
 from p2ptrain.net.admission.swarm_state import OWNER_INVITES_MAX, OWNERS_MAX, SuccessionRules, SwarmState
+from p2ptrain.net.trust.authority import LEAF_LIFE
 from p2ptrain.net.trust.identity import Identity, verify
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.messages import Key, Natural, Offer, Signature, decode
@@ -106,6 +108,10 @@ class VoteAction(IntEnum):
     INVITE = 4
     ADD_OWNER = 5
     REMOVE_OWNER = 6
+    REVOKE_COMPROMISED = 7
+
+
+_REMOVALS = VoteAction.REVOKE, VoteAction.REVOKE_COMPROMISED, VoteAction.REMOVE_OWNER
 
 
 class Motion(Struct, frozen=True, array_like=True, order=True):
@@ -158,6 +164,7 @@ class VoteTally:
         votes: those that count, and are passed on.
         founder_seen: the Unix time of the founder's last sign of life.
         revoked, withdrawn: the members and the keys of invites that the owners revoked.
+        retired: the revoked members whose own members stay, with the `until` of `Retired`.
         invites: the digests of the invites that the owners made.
         pending: the motions that lack votes, with each voter's time.
     """
@@ -168,6 +175,7 @@ class VoteTally:
         self.founder_seen = rules.since if rules else 0
         self.owners = [PeerId(one) for one in rules.owners if one not in state.peers] if rules else []
         self.revoked: set[PeerId] = set()
+        self.retired: dict[PeerId, int] = {}
         self.withdrawn: set[bytes] = set()
         self.invites = list(rules.invites) if rules else []
         self.pending: dict[Motion, dict[bytes, int]] = {}
@@ -192,7 +200,7 @@ class VoteTally:
         if rules is None or voter not in self.owners:
             return "this computer is not an owner"
         before = self.owners[: self.owners.index(voter)] if rules.in_order else []
-        removes = motion.action in (VoteAction.REVOKE, VoteAction.REMOVE_OWNER)
+        removes = motion.action in _REMOVALS
         adds = motion.action == VoteAction.ADD_OWNER
         turn = self.founder_seen + (1 + len(before)) * rules.absence_s
         is_full = len(self.votes) >= VOTES_MAX or self._cast[voter] >= VOTES_PER_OWNER_MAX
@@ -208,6 +216,14 @@ class VoteTally:
             "no more votes fit until the founder returns": is_full,
         }
         return next((text for text, applies in objections.items() if applies), "")
+
+    def revocations(self, told: Revocations) -> Revocations:
+        """Return the founder's and the owners' together. `told` replaces the state's, if it is newer."""
+        signed = max(self._state.revocations, told, key=lambda one: one.version)
+        voted = sorted(self.revoked - signed.revoked)
+        retired = [one for one in signed.retired if one.peer not in voted]
+        retired += [Retired(peer, self.retired[peer]) for peer in voted if peer in self.retired]
+        return Revocations(signed.version, (*signed.peers, *voted), tuple(retired))
 
     def confirmed_rules(self, now: int) -> SuccessionRules:
         """Return the rules with the owners' changes, for the returning founder to sign."""
@@ -233,15 +249,19 @@ class VoteTally:
             if len(voters) < self.needed:
                 self.pending[vote.motion] = voters
             else:
-                self._apply(vote.motion.action, PeerId(vote.motion.subject))
+                self._apply(vote.motion.action, PeerId(vote.motion.subject), vote.at)
                 self._decided_by[vote.motion.subject] = voter
 
-    def _apply(self, action: int, subject: PeerId) -> None:
-        if action in (VoteAction.REVOKE, VoteAction.REMOVE_OWNER) and subject in self.owners:
+    def _apply(self, action: int, subject: PeerId, at: int) -> None:
+        if action in _REMOVALS and subject in self.owners:
             self.owners.remove(subject)
         match action:
-            case VoteAction.REVOKE:
+            case VoteAction.REVOKE if subject not in self.revoked:
                 self.revoked.add(subject)
+                self.retired[subject] = at + int(LEAF_LIFE.total_seconds())
+            case VoteAction.REVOKE_COMPROMISED:
+                self.revoked.add(subject)
+                self.retired.pop(subject, None)
             case VoteAction.READMIT:
                 self.revoked.discard(subject)
             case VoteAction.WITHDRAW_INVITE:

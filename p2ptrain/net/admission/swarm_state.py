@@ -14,6 +14,16 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.net.admission.invite import decode_invite
+from p2ptrain.net.admission.revocations import (
+    RETIRED_MAX,
+    REVOKED_PEERS_MAX,
+    SIGNATURE_BYTES,
+    Retired,
+    RetiredIssuers,
+    Revocations,
+    RevokedPeers,
+    signature_of,
+)
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import read_delegate
 from p2ptrain.net.trust.identity import verify
@@ -26,9 +36,6 @@ from p2ptrain.protocol.summaries import AUTHORS_MAX
 from p2ptrain.protocol.types import PeerId, short
 
 STATE_DOMAIN = b"p2ptrain-state-v1\0"
-
-REVOKED_PEERS_MAX = 1024
-"""A tenth of the largest swarm (guess)."""
 
 REVOKED_INVITES_MAX = 512
 """Enough for all that have not expired yet (guess)."""
@@ -46,8 +53,6 @@ DELEGATE_BYTES_MAX = 640
 
 _SERVERS_MAX = 8
 """Four can be paired, and two lists of those may have to be merged."""
-
-_SIGNATURE_BYTES = 64
 
 _About = Annotated[str, Meta(max_length=600)]
 
@@ -102,7 +107,7 @@ class SuccessionRules(Struct, frozen=True, array_like=True):
     invites: Annotated[tuple[Key, ...], Meta(max_length=OWNER_INVITES_MAX)] = ()
 
 
-class _ServerPlace(Struct, frozen=True, array_like=True):
+class ServerPlace(Struct, frozen=True, array_like=True):
     """The name or IP address at which the founder paired with a server. Fields may only be appended."""
 
     host: Annotated[str, Meta(max_length=253)]
@@ -132,10 +137,12 @@ class SwarmState(Struct, frozen=True, array_like=True):
         openings: how often the founder has opened the swarm to anyone. Members agree to each time.
         was_private: whether a stage before this one has read members' private files.
         dropped: the members whose summaries are left out of a solved head.
+        retired: the revoked issuers whose members stay.
+        revocations_signature: the root's, over `revocations`; empty while nobody is revoked.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
-    peers: Annotated[tuple[Key, ...], Meta(max_length=REVOKED_PEERS_MAX)] = ()
+    peers: RevokedPeers = ()
     invites: Annotated[tuple[Key, ...], Meta(max_length=REVOKED_INVITES_MAX)] = ()
     issuers: Annotated[
         tuple[Annotated[bytes, Meta(max_length=DELEGATE_BYTES_MAX)], ...], Meta(max_length=DELEGATES_MAX)
@@ -149,7 +156,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
     ends_at: Natural = 0
     stage: Annotated[int, Meta(ge=1, le=STAGES_MAX)] = 1
     manifest: bytes = b""
-    servers: Annotated[tuple[_ServerPlace, ...], Meta(max_length=_SERVERS_MAX)] = ()
+    servers: Annotated[tuple[ServerPlace, ...], Meta(max_length=_SERVERS_MAX)] = ()
     decided_at: Natural = 0
     restore: tuple[Natural, Annotated[bytes, Meta(max_length=32)]] = (0, b"")
     name: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
@@ -157,6 +164,8 @@ class SwarmState(Struct, frozen=True, array_like=True):
     openings: Natural = 0
     was_private: bool = False
     dropped: Annotated[tuple[Key, ...], Meta(max_length=AUTHORS_MAX)] = ()
+    retired: RetiredIssuers = ()
+    revocations_signature: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)] = b""
 
     @property
     def description(self) -> str:
@@ -166,8 +175,21 @@ class SwarmState(Struct, frozen=True, array_like=True):
     def revoked(self) -> frozenset[PeerId]:
         return frozenset(PeerId(peer) for peer in self.peers)
 
-    def revoke(self, peer: PeerId) -> SwarmState:
-        """Revoke a member. Raises ConfigError if the list is full."""
+    @property
+    def revocations(self) -> Revocations:
+        return Revocations(self.version, self.peers, self.retired)
+
+    @property
+    def signed_revocations(self) -> bytes:
+        """What `read_revocations` takes."""
+        signature = self.revocations_signature
+        return signature and signature + msgspec.msgpack.encode(self.revocations)
+
+    def revoke(self, peer: PeerId, until: int = 0) -> SwarmState:
+        """Revoke a member. Raises ConfigError if the list is full.
+
+        The certificates that it has signed hold if they end by the Unix time `until`.
+        """
         if len(self.peers) >= REVOKED_PEERS_MAX and peer not in self.peers:
             raise ConfigError(
                 f"this swarm has revoked {REVOKED_PEERS_MAX} members: no more fit",
@@ -175,12 +197,15 @@ class SwarmState(Struct, frozen=True, array_like=True):
             )
         issuers = tuple(one for one in self.issuers if read_delegate(one) != peer)
         servers = tuple(one for one in self.servers if one.peer != peer)
-        return replace(self, peers=_with(self.peers, peer), issuers=issuers, servers=servers)
+        retired = tuple(one for one in self.retired if until or one.peer != peer)
+        if until and peer in self.delegates:
+            retired = (*(one for one in retired if one.peer != peer), Retired(peer, until))[-RETIRED_MAX:]
+        return replace(self, peers=_with(self.peers, peer), issuers=issuers, servers=servers, retired=retired)
 
     def with_server(self, host: str, port: int, peer: PeerId) -> SwarmState:
         """Name a server, in place of whichever was at that address, and of its own former address."""
         others = [one for one in self.servers if one.peer != peer and (one.host, one.port) != (host, port)]
-        return replace(self, servers=(_ServerPlace(host, port, peer), *others)[:_SERVERS_MAX])
+        return replace(self, servers=(ServerPlace(host, port, peer), *others)[:_SERVERS_MAX])
 
     def readmit(self, peer: PeerId) -> SwarmState:
         """Undo a revocation."""
@@ -225,7 +250,9 @@ def sign_state(root: Root, state: SwarmState, before: SwarmState, now: datetime)
         ConfigError: it is too large.
     """
     version = max(before.version + 1, int(now.timestamp()))
-    data = msgspec.msgpack.encode(replace(state, version=version))
+    state = replace(state, version=version)
+    signature = signature_of(root, state.revocations) if state.peers else b""
+    data = msgspec.msgpack.encode(replace(state, revocations_signature=signature))
     raw = root.sign(STATE_DOMAIN + data) + data
     if len(raw) > STATE_BYTES_MAX:
         raise ConfigError(
@@ -245,7 +272,7 @@ def read_state(root_key: bytes, raw: bytes) -> SwarmState:
         return SwarmState()
     if len(raw) > STATE_BYTES_MAX:
         raise RemoteProtocolError(Offence.OVERSIZED, f"a state of {len(raw)} bytes")
-    signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
+    signature, data = raw[:SIGNATURE_BYTES], raw[SIGNATURE_BYTES:]
     if not verify(root_key, signature, STATE_DOMAIN + data):
         raise RemoteProtocolError(Offence.FORGED, "a state that the root did not sign")
     state = decode(data, SwarmState, "the swarm's state")
@@ -277,7 +304,6 @@ class SwarmStateStore:
         self.changed = changed
         self._root_key = root_key
         self._save = save
-        self.revoked = self.state.revoked
 
     def adopt(self, raw: bytes) -> bool:
         """Adopt a state if it is newer, and return whether it was.
@@ -289,15 +315,11 @@ class SwarmStateStore:
         if raw == self.raw or not is_newer(self._root_key, raw, self.raw):
             return False
         self.raw, self.state = raw, read_state(self._root_key, raw)
-        self.revoked = self.state.revoked
         try:
             self._save(raw)
         finally:
             self.changed()
         return True
-
-    def revokes(self, peer: PeerId) -> bool:
-        return peer in self.revoked
 
     def describe(self) -> str:
         """Summarise the state for the user."""

@@ -66,7 +66,8 @@ SHUTDOWN_S: Seconds = 1.0
 
 JOIN_PATH = "/join"
 JOIN_REQUEST_PATH = "/knock"
-PUBLIC_PATHS = (JOIN_PATH, JOIN_REQUEST_PATH)
+REMOVAL_PATH = "/removal"
+PUBLIC_PATHS = (JOIN_PATH, JOIN_REQUEST_PATH, REMOVAL_PATH)
 """The only paths open to non-members."""
 
 IDLE_S: Seconds = 15.0

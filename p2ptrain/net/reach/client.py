@@ -30,7 +30,6 @@ from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text
 from p2ptrain.protocol.version import PROTOCOL
 
 TURNED_AWAY = "refused this computer"
-"""Part of every reason `explain` gives for a rejected certificate. The daemon looks for it."""
 
 LOCAL_NETWORK_HINT = (
     "macOS 15 and later block services from the local network: run `p2ptrain start -d` in Terminal"
@@ -186,10 +185,15 @@ async def ask(
 
 
 async def ask_once(
-    connector: PeerConnector, peer: PeerId, path: str, bytes_max: int, data: bytes | None = None
+    connector: PeerConnector,
+    peer: PeerId,
+    path: str,
+    bytes_max: int,
+    data: bytes | None = None,
+    method: str = "POST",
 ) -> HttpReply:
-    """Send a GET, or a POST of `data`, and close the connector. The caller sets the timeout."""
-    method, url = "GET" if data is None else "POST", f"https://{host_name(peer)}{path}"
+    """Send a GET, or `data` by `method`, and close the connector. The caller sets the timeout."""
+    method, url = "GET" if data is None else method, f"https://{host_name(peer)}{path}"
     async with (
         open_session(connector) as session,
         session.request(method, url, data=data, allow_redirects=False) as response,

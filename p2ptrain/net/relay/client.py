@@ -94,7 +94,7 @@ RELAY_STAGGER_S: Seconds = 1.0
 
 _REFUSALS = {
     403: "it declined the call",
-    404: "it has no reservation there",
+    404: "that member is not connected to it",
     429: "the relay reports too many calls",
     503: "the relay is full",
     504: "it does not answer the relay",

@@ -350,7 +350,7 @@ class SwarmVerifier:
     Args:
         root: the trusted root certificate (DER).
         refused: whether the user or the swarm has refused a peer.
-        distrusted: whether the certificates a member issued are void.
+        void: whether a certificate has fallen with its issuer.
     """
 
     def __init__(
@@ -358,12 +358,12 @@ class SwarmVerifier:
         root: bytes,
         refused: Callable[[PeerId], bool],
         clock: Clock = wall_clock,
-        distrusted: Callable[[PeerId], bool] = lambda _: False,
+        void: Callable[[MemberCertificate], bool] = lambda _: False,
     ) -> None:
         self._root = root
         self._refused = refused
         self._clock = clock
-        self._distrusted = distrusted
+        self._void = void
 
     def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
         """Return whether the peer signed the data."""
@@ -377,4 +377,4 @@ class SwarmVerifier:
             known = check_member(self._root, certificate, self._clock())
         except RemoteProtocolError:
             return False
-        return known.peer == peer and not (known.issuer and self._distrusted(known.issuer))
+        return known.peer == peer and not self._void(known)

@@ -21,13 +21,21 @@ from pathlib import Path
 from typing import Any, cast
 
 from p2ptrain.net.trust.authority import Root
-from p2ptrain.net.trust.certificates import Membership, Role, host_name, read_leaf, wall_clock
+from p2ptrain.net.trust.certificates import (
+    MemberCertificate,
+    Membership,
+    Role,
+    host_name,
+    read_leaf,
+    wall_clock,
+)
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.system import portable
 
 PeerTest = Callable[[PeerId], bool]
+CertificateTest = Callable[[MemberCertificate], bool]
 
 KNOCK_BYTES = 12
 """Of each half. In hex, both fit one label of a host name."""
@@ -40,13 +48,13 @@ class OtherPeerError(ssl.SSLCertVerificationError):
 
 
 class PeerContext(ssl.SSLContext):
-    """A TLS context that pins peers. A handshake fails for a `refused` peer or a `distrusted` issuer.
+    """A TLS context that pins peers. A handshake fails for a `refused` peer or a `void` certificate.
 
     secrets: a caller knocks with the first, or else with the name that it dials. A listener takes any.
     """
 
     refused: PeerTest
-    distrusted: PeerTest
+    void: CertificateTest
     secrets: tuple[bytes, ...] = ()
 
     @cached_property
@@ -117,10 +125,10 @@ PeerContext.sslsocket_class = PeerSocket
 
 
 def client_context(
-    identity: Identity, membership: Membership, refused: PeerTest, distrusted: PeerTest = lambda _: False
+    identity: Identity, membership: Membership, refused: PeerTest, void: CertificateTest = lambda _: False
 ) -> PeerContext:
     """Create the context for dialling members."""
-    context = _context(ssl.PROTOCOL_TLS_CLIENT, refused, distrusted)
+    context = _context(ssl.PROTOCOL_TLS_CLIENT, refused, void)
     context.verify_mode = ssl.CERT_REQUIRED
     context.secrets = (membership.root_key,)
     return _as_member(context, identity, membership)
@@ -130,12 +138,12 @@ def server_context(
     identity: Identity,
     membership: Membership,
     refused: PeerTest,
-    distrusted: PeerTest = lambda _: False,
+    void: CertificateTest = lambda _: False,
     *,
     admits: bool,
 ) -> PeerContext:
     """Create the context for accepting connections. With `admits`, non-members may connect too."""
-    context = _context(ssl.PROTOCOL_TLS_SERVER, refused, distrusted)
+    context = _context(ssl.PROTOCOL_TLS_SERVER, refused, void)
     allow_non_members(context, admits)
     context.num_tickets = 0
     context.secrets = membership.root_key, host_name(identity.peer).encode()
@@ -143,10 +151,14 @@ def server_context(
     return _as_member(context, identity, membership)
 
 
-def joining_context() -> PeerContext:
-    """Create the context for joining. No root is known yet, so it relies on the pin alone."""
+def joining_context(root_key: bytes = b"") -> PeerContext:
+    """Create the context for a non-member. It has no root certificate, so it relies on the pin alone.
+
+    With the swarm's `root_key`, every member takes its knock.
+    """
     context = _context(ssl.PROTOCOL_TLS_CLIENT, lambda _: False, lambda _: False)
     context.verify_mode = ssl.CERT_NONE
+    context.secrets = (root_key,) if root_key else ()
     return context
 
 
@@ -192,11 +204,11 @@ def _check_knock(
         connection.context = context.disguise
 
 
-def _context(protocol: int, refused: PeerTest, distrusted: PeerTest) -> PeerContext:
+def _context(protocol: int, refused: PeerTest, void: CertificateTest) -> PeerContext:
     context = PeerContext(protocol)
     context.check_hostname = False  # the pin does that
     context.refused = refused
-    context.distrusted = distrusted
+    context.void = void
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols(["http/1.1"])
     return context
@@ -229,6 +241,6 @@ def _proved_peer(connection: PeerObject | PeerSocket) -> PeerId | None:
         raise mismatch
     if context.refused(peer):
         raise ssl.SSLCertVerificationError("this peer is refused here")
-    if member.issuer is not None and context.distrusted(member.issuer):
+    if context.void(member):
         raise ssl.SSLCertVerificationError("the member that admitted it was revoked")
     return peer

@@ -3,7 +3,8 @@
 from p2ptrain.display.formatting import human_bytes
 from p2ptrain.operations.plans.plan_text import indented
 from p2ptrain.planning import overview
-from p2ptrain.planning.group import GroupCosts
+from p2ptrain.planning.costs import Costs
+from p2ptrain.planning.group import AT_ONCE_MAX, GroupCosts
 from p2ptrain.planning.overview import TEXT_CHARS_MAX, Rows
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
@@ -31,6 +32,22 @@ def founder_lines(manifest: Manifest, data_bytes: int) -> list[str]:
     if overview.is_group(manifest) or is_for_friends:
         rows.append(("needs", overview.needs(manifest, data_bytes)))
     return indented(rows)
+
+
+def advice_lines(manifest: Manifest, data_bytes: int) -> list[str]:
+    """Also say what a lone computer needs, and what a group gains."""
+    assert manifest.plan is not None
+    people = min(manifest.plan.people, AT_ONCE_MAX)
+    if overview.is_group(manifest) and people > 1:
+        gain = Costs(manifest).speedup(people)
+        more = [("gain", f"{gain:.1f} times as fast as one computer, if {people} train at once")]
+    else:
+        more = (
+            []
+            if people > 1 or overview.is_group(manifest)
+            else [("needs", overview.needs(manifest, data_bytes))]
+        )
+    return [*founder_lines(manifest, data_bytes), *indented(more)]
 
 
 def member_rows(manifest: Manifest) -> Rows:

@@ -3,6 +3,7 @@
 from datetime import date, timedelta
 from typing import Any
 
+from p2ptrain.control.overview import Pace
 from p2ptrain.coordination import chat_steps
 from p2ptrain.display.formatting import human_bytes, in_hours, lasting, rounded
 from p2ptrain.home import settings
@@ -290,7 +291,7 @@ def _exchanges(costs: Costs, computers: int) -> str:
     return pair if pair == many else f"{pair} in a pair; {many} with {computers} computers"
 
 
-def member_lines(manifest: Manifest, config: Config) -> list[str]:
+def member_lines(manifest: Manifest, config: Config, pace: Pace | None = None) -> list[str]:
     """Tell someone who is about to join about the model, the data, downloads, disk space and time."""
     if not manifest.reads_files:
         return []
@@ -334,12 +335,14 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
     if stays_awake(config, manifest):
         rows.append(("sleep", AWAKE))
     rows += _memory_rows(manifest)
-    if plan.people and manifest.tokens:
+    if pace is not None and pace.ends is not None:
+        rows.append(("time", f"{_length(manifest)}; it {overview.time(manifest, pace)}; leave at any time"))
+    elif plan.people and manifest.tokens:
         group = GroupCosts(manifest)
         took = f"{plural(group.whole_days, 'day')} of {plan.hours:g} h"
         if group.days < 1:
             took = in_hours(3600 * group.days * plan.hours)
-        planned = f"planned as {took} for {plural(plan.people, 'member')}"
+        planned = f"planned as {took} for {plural(plan.people, 'member')} on {clean(plan.device)}"
         rows.append(("time", f"{_length(manifest)}, {planned}; leave at any time"))
         return indented(rows + _limited_rows(manifest, config))
     took = f"; the founder's {plan.device} needs {in_hours(costs.seconds(1))}" if costs.seconds(1) else ""

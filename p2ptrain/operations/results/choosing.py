@@ -50,7 +50,12 @@ class Chosen(NamedTuple):
 
 
 def local_model(home: Home, folder: SwarmFolder, device: str, *, saves: bool = True) -> TrainedModel:
-    """Load the result as this computer has it. With `saves`, a running daemon first writes a checkpoint."""
+    """Load the result as this computer has it. With `saves`, a running daemon first writes a checkpoint.
+
+    A member that has never trained has none, and fetches the swarm's.
+    """
+    if visiting.is_visitor(folder) and not visiting.is_about_to_train(home, folder):
+        visiting.fetch(home, folder)
     model = build_model(setup_of(home, folder, device), must_run=True)
     if saves:
         save_now(home, folder)

@@ -2,6 +2,8 @@
 
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from p2ptrain.control.api import Credit
 from p2ptrain.home.config import load_config
 from p2ptrain.home.credit_files import CreditFiles
@@ -26,14 +28,11 @@ def read_credit(home: Home, folder: SwarmFolder) -> Credit:
         with suppress(ControlError), waiting("asking the swarm for its credit"):
             return connect(home).credit()
     files, unix_s = credit_files(folder), wall_clock().timestamp()
-    store = CreditStore(
-        BOOTSTRAP_BYTES_MAX,
-        saved=files.records(),
-        example_tokens=read_manifest(folder.record().manifest).example_tokens,
-    )
+    tokens, work = read_manifest(folder.record().manifest).example_tokens, files.model_work()
+    store = CreditStore(BOOTSTRAP_BYTES_MAX, saved=files.records(), example_tokens=tokens)
     collector = CreditCollector(files.book(), store, None, lambda: unix_s)
     collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit
     collector.record()
-    return Credit(
-        collector.view(0.0), store.table(unix_s, folder.revoked().__contains__), not folder.has_others()
-    )
+    own, table = collector.view(0.0), store.table(unix_s, folder.revoked().__contains__)
+    own = replace(own, row=own.row and work.row_with(own.row, tokens))
+    return Credit(own, work.shown_in(table, tokens), not folder.has_others())

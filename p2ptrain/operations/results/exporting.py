@@ -189,7 +189,7 @@ def _card(result: TrainedModel, path: Path, measured: Evaluation | None, extra: 
     from p2ptrain.trainer.result import ModelCard
 
     setup = result.setup
-    given: dict[str, Any] = {"steps": result.step} | extra
+    given: dict[str, Any] = {"steps": result.step, "measured_on": "test data" if measured else ""} | extra
     return ModelCard(
         file=path.name,
         sha256=receipts.digest_of(path).hex(),

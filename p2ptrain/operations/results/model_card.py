@@ -75,12 +75,12 @@ class Card:
     ) -> Card:
         credit = read_credit(home, folder)
         own, everyone = credit.own, credit.table
-        rows = {row.id: row for row in everyone.rows if row.total.training_s}
+        rows = {row.id: row for row in everyone.rows if row.total.training_s or row.total.in_model}
         if is_visitor(folder):  # nobody has timed a founder that trained alone
             rows = rows or {row.id: row for row in everyone.rows if row.total.examples}
         elif own.row:
             rows = {own.row.id: own.row} | rows
-        ranked = sorted(rows.values(), key=lambda row: (-row.total.checked, -row.total.training_s))
+        ranked = sorted(rows.values(), key=lambda row: row.total.merit, reverse=True)
         state = folder.swarm_state()
         public = state.profile or Profile()
         profile = Profile(about or state.description, licence or public.licence)

@@ -8,6 +8,7 @@ from p2ptrain.home.home import Home
 from p2ptrain.home.result import Fetched
 from p2ptrain.home.stages import PastStage
 from p2ptrain.operations.frontend import warn
+from p2ptrain.operations.home import daemon_status
 from p2ptrain.operations.results import fetching, solving
 from p2ptrain.operations.results.models import has_checkpoint
 from p2ptrain.protocol.errors import P2PTrainError, UnreachableError
@@ -25,6 +26,12 @@ def is_visitor(folder: SwarmFolder) -> bool:
         return False
     has_trained = has_checkpoint(folder) or (stored is not None and stored.result.best is not None)
     return not has_trained and folder.manifest().has_common_model and folder.has_others()
+
+
+def is_about_to_train(home: Home, folder: SwarmFolder) -> bool:
+    """Return whether a trainer runs here, which has weights although it has not saved them yet."""
+    status = daemon_status(home, folder)
+    return status is not None and status.trainer_pid is not None
 
 
 def weights(folder: SwarmFolder) -> Fetched | None:

@@ -73,7 +73,8 @@ def current_membership(home: Home, invitation: Invitation) -> SwarmFolder | None
     for folder in Swarms(home.swarms).all():
         with suppress(ConfigError):  # joining again repairs a damaged membership
             is_named = folder.path.name == invitation.swarm_prefix
-            if is_named and folder.membership().member.expires > wall_clock():
+            member = folder.membership().member
+            if is_named and member.expires > wall_clock() and not folder.revocations().removes(member):
                 return folder
     return None
 

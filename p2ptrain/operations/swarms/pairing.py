@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from collections.abc import Iterable
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, ip_version, is_dialable, is_peer_port, plain_host
 from p2ptrain.net.admission.invite_link import page_url
 from p2ptrain.net.admission.server_pairing import DEFAULT_PORT, PairingCode
-from p2ptrain.net.admission.swarm_state import Profile
+from p2ptrain.net.admission.swarm_state import Profile, ServerPlace
 from p2ptrain.net.admission.web import REFRESH_S, REPLY_BYTES_MAX, fetch_all
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.operations.frontend import say, waiting, warn
@@ -82,10 +83,18 @@ def save_server(folder: SwarmFolder, server: Server) -> None:
         return
     for old in servers.all():
         if _replaces(server, old) and old.key != server.key and old.peer in delegates:
-            name = short(PeerId(old.peer))
-            warn(f"the earlier server {name} can still admit, which does no harm if its disk was wiped")
-            warn(f"  if not: `p2ptrain swarm revoke {name}`; members that it admitted must then join again")
+            revoke = f"p2ptrain swarm revoke {short(PeerId(old.peer))}"
+            warn(f"the earlier server is still a member; `{revoke}` removes it")
     servers.change(lambda found: [*(one for one in found if not _replaces(server, one)), server])
+
+
+def fate_of_invites(old: ServerPlace | Server, others: Iterable[ServerPlace | Server]) -> str:
+    """Say what becomes of the invites that lead to a server, once it is gone."""
+    sent = f"invites that were already sent lead to {old.host}"
+    heir = next((one for one in others if one.port == old.port), None)
+    if heir is not None and not ip_version(old.host):
+        return f"{sent}: they keep working if you point that name to {heir.host}"
+    return f"{sent}, and can stop working without it: post a new one, from `p2ptrain invite`"
 
 
 def server_command(folder: SwarmFolder, server: Server) -> str:

@@ -11,7 +11,7 @@ from p2ptrain.operations.home import notify_daemon
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.summaries import AUTHORS_MAX, CLASS_MIN
-from p2ptrain.protocol.types import PeerId, clean, short
+from p2ptrain.protocol.types import PeerId, clean
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -69,7 +69,7 @@ def standings(home: Home, folder: SwarmFolder) -> dict[PeerId, tuple[Entry, str]
     from p2ptrain.home import summaries
     from p2ptrain.protocol.summaries import Entry
 
-    revoked, me = folder.revoked(), folder.membership().member.peer
+    revocations, me = folder.revocations(), folder.membership().member.peer
     reasons = dict.fromkeys(PeerBook(home.peers).banned, "banned here")
     reasons |= {me: "withdrawn"} if summaries.is_withdrawn(folder) else {}
     found = {}
@@ -78,7 +78,7 @@ def standings(home: Home, folder: SwarmFolder) -> dict[PeerId, tuple[Entry, str]
         lacks = "" if entry.summary else "too few examples" if entry.data else "withdrawn"
         if not entry.summary and (entry.lesson or signed.entry.summary):
             lacks = "not trained yet"
-        is_void = summaries.is_void(signed, revoked.__contains__)
+        is_void = revocations.removes(signed.member)
         found[peer] = entry, "revoked" if is_void else reasons.get(peer, lacks)
     dropped = map(PeerId, folder.swarm_state().dropped)
     return found | {peer: (Entry(peer), "dropped by the founder") for peer in dropped}
@@ -104,10 +104,12 @@ def withdraw(home: Home, folder: SwarmFolder, *, undo: bool) -> None:
 
 
 def drop(home: Home, folder: SwarmFolder, peer: str, *, undo: bool) -> None:
+    from p2ptrain.operations.swarms.members import find_member
+
     check_solved(folder)
     folder.need_root()
-    authors = [one for one in standings(home, folder) if short(one) == peer.lower()]
-    member = authors[0] if len(authors) == 1 else folder.find_member(peer)  # its contact may have expired
+    named = find_member(home, folder, peer, also=standings(home, folder))  # an author may be forgotten
+    member = named.peer
 
     def change(state: SwarmState) -> SwarmState:
         others = tuple(one for one in state.dropped if one != member)
@@ -117,5 +119,5 @@ def drop(home: Home, folder: SwarmFolder, peer: str, *, undo: bool) -> None:
 
     folder.decide(change)
     outcome = "counts again once it is online" if undo else "is dropped, and so is any that it sends later"
-    say(f"the summary of {short(member)} {outcome}")
+    say(f"the summary of {named} {outcome}")
     notify_daemon(home, folder)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.averaging_rule import TEXT_APART
+from p2ptrain.coordination.board import LastAverage
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
@@ -475,6 +476,7 @@ class Strategy:
         self._catch_up.may_join, self._has_averaged = False, True
         ctx.pacing.gauges.on_merged(meeting.fragments)
         ctx.pacing.outcomes.on_merged()
+        ctx.board.average = LastAverage(ctx.now, meeting.partner, event.losses[0], event.losses[-1])
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
         return [*averaging.move(meeting, share), note, *replies, *self._end(ctx, exchange, succeeded=True)]
 
@@ -488,6 +490,8 @@ class Strategy:
         is_used = scale > 0
         fields = {"peer": short(meeting.partner), "loss": event.losses[-1]}
         effects: list[Effect] = [Note("averaged" if is_used else "refused", fields)]
+        if is_used:
+            ctx.board.average = LastAverage(ctx.now, meeting.partner, event.losses[0], event.losses[-1])
         if not trains and ctx.scores.has_mixed and ctx.still_trains(meeting.partner):
             scale = 0.0  # or the partner's last steps would draw both to its data
         if is_used and self._is_push_sum:

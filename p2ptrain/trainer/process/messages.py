@@ -249,6 +249,7 @@ class SampleRequest(Struct, frozen=True, tag=True):
     prompt: str
     wants_images: bool = False
     wants_sentence: bool = False
+    temperature: float | None = None
 
 
 class ShareFrozen(Struct, frozen=True, tag=True):

@@ -333,7 +333,7 @@ class TrainerWorker:
         try:
             images = self._engine.gallery() if request.wants_images else None
             show = (self._engine.sentence if request.wants_sentence else None) or self._engine.show
-            return images or sample_reply(show, request.prompt)
+            return images or sample_reply(show, request)
         except interruption.Interrupted:
             return messages.SampleReply(0, reason="p2ptrain is stopping")
 

@@ -159,14 +159,12 @@ def headline(model: ViewModel, width: int) -> Text:
         on = f"your {on}" if node.has_own_data and node.peers else on
         measured = progress.measured(run)
         if not on and (latest := curve.latest(status.account)):  # the chart below shows the same
-            loss, measured = latest.loss, latest.time
+            loss, accuracy, measured = latest.loss, latest.accuracy, latest.time
         style = DIM if progress.is_old(measured, model.time) else ""
         shown = _named(f"{on}loss", number(loss), style)
         if loss is not None and (age := progress.ago(measured, model.time)):
             shown.append(f" ({age})", DIM)
         second = ("perplexity", progress.perplexity(loss)) if run.is_text else ("accuracy", percent(accuracy))
-        if token_bytes := run.test_token_bytes if tested else run.token_bytes:
-            second = "bits per byte", progress.shown_bits_per_byte(loss, token_bytes)
         if node.chats and node.accuracy:
             second = "answers right", percent(node.accuracy, 0)
         pieces += [
@@ -174,6 +172,10 @@ def headline(model: ViewModel, width: int) -> Text:
             (1, shown),
             (2, _named(f"{on}{second[0]}", second[1], style)),
         ]
+        if token_bytes := run.test_token_bytes if tested else run.token_bytes:
+            pieces.append(
+                (7, _named("bits per byte", progress.shown_bits_per_byte(loss, token_bytes), style))
+            )
         first = status.swarm.best_by.removeprefix("-")
         own = sorted(node.metrics.items(), key=lambda named: named[0] != first)[:OWN_METRICS_MAX]
         pieces += [(2 + 4 * at, _named(name, number(value), style)) for at, (name, value) in enumerate(own)]

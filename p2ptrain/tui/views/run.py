@@ -11,6 +11,7 @@ from p2ptrain.display import curve as display_curve
 from p2ptrain.display import roster as display_roster
 from p2ptrain.display import run_summary
 from p2ptrain.display.formatting import number
+from p2ptrain.display.names import label
 from p2ptrain.display.progress import ago, progress_of
 from p2ptrain.protocol.types import clean
 from p2ptrain.tui.connection import ViewModel
@@ -42,10 +43,12 @@ LOOKS = {
     "server": ("◆", OTHER),
     "unknown": ("·", DIM),
     "away": ("○", DIM),
+    "removed": ("✖", BAD),
 }
 """By the word for a member's state, in the order of the roster."""
 
 NAME_WIDTH = 13
+ID_WIDTH = len(" (k3f7q2xw)")
 
 
 def wrapped(notice: run_summary.Notice, style: str, width: int) -> list[Text]:
@@ -112,12 +115,15 @@ def roster(model: ViewModel, account: Account, width: int, height: int) -> Text:
 def _row(member: Member, model: ViewModel, account: Account, width: int) -> Text:
     state = display_roster.state_of(member)
     symbol, style = LOOKS[state.word]
-    name = "you" if member.peer == model.status.peer else clean(display_roster.name_of(member))
+    name = label(set_cell_size(clean(member.name), NAME_WIDTH).rstrip(), member.peer)
+    name = "you" if member.peer == model.status.peer else name
     pieces = [
         (
             0,
             Text.assemble(
-                (f"{symbol} ", style), set_cell_size(name, NAME_WIDTH), (f" {state.word:<8}", style)
+                (f"{symbol} ", style),
+                set_cell_size(name, NAME_WIDTH + ID_WIDTH),
+                (f" {state.word:<8}", style),
             ),
         )
     ]

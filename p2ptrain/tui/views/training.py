@@ -14,6 +14,7 @@ from p2ptrain.display.formatting import milestone, number, percent, percentages
 from p2ptrain.display.progress import ago, is_old, measured, progress_of, quality, sample_age, sentence
 from p2ptrain.display.run_summary import Notice, adoption
 from p2ptrain.display.scores import metrics_in
+from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.tui.connection import ViewModel
 from p2ptrain.tui.theme import ALONE, DIM, FAINT, GOOD, OTHER, SHADE, WARN
 from p2ptrain.tui.views import run as views_run
@@ -91,10 +92,11 @@ def _best(model: ViewModel) -> Text:
 
 def run_details(model: ViewModel, width: int, height: int) -> Text:
     swarm, node = model.status.swarm, model.status.node
+    codec = "" if swarm.codec == AUTO else f", sent as {swarm.codec}"
     rows = [
         labelled("task", safe_text(swarm.task)),
         labelled("strategy", safe_text(swarm.strategy)),
-        labelled("size", f"{count(node.parameters)} parameters, sent as {swarm.codec}"),
+        labelled("size", f"{count(node.parameters)} parameters{codec}"),
         _best(model),
         labelled("saved", f"step {node.saved_step}"),
     ]

@@ -24,6 +24,7 @@ from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import DURATION
 from p2ptrain.cli.common.output import json_option, outputs, say, write_json
 from p2ptrain.control.api import PeerTraffic, Point, Status
+from p2ptrain.control.overview import Overview
 from p2ptrain.display import claims, curve, overview, svg
 from p2ptrain.display.formatting import human_bytes, human_seconds, lasting, number, percent
 from p2ptrain.display.progress import TEXT_TASKS, perplexity, shown_bits_per_byte
@@ -131,7 +132,7 @@ def report(
     run = run_section.section(
         account, status, now.timestamp(), is_private=consent.is_private(folder), view=view
     )
-    page = render(data, metadata, demo, now.astimezone(UTC), run, "" if since else overview.length(view))
+    page = render(data, metadata, demo, now.astimezone(UTC), run, None if since else view)
     with outputs().writing(Path(output)):
         Path(output).write_text(page, encoding="utf-8")
     say(f"wrote {output} ({len(page.encode()) / 1000:.0f} kB)")
@@ -184,14 +185,15 @@ def render(
     demo: DemoResult | None,
     now: datetime,
     run: run_section.RunSection | None = None,
-    length: str = "",
+    view: Overview | None = None,
 ) -> str:
-    """Return the page as self-contained HTML without scripts. `length` is that of a run that has ended."""
+    """Return the page as self-contained HTML without scripts. A `view` of an ended run gives the dates."""
     pages = Environment(
         loader=PackageLoader("p2ptrain.cli.commands.report", ""), autoescape=True, undefined=StrictUndefined
     )
     pages.filters["coded"] = _mark_code
-    started = datetime.fromtimestamp(data.began, UTC)
+    length = overview.length(view) if view else ""
+    started = datetime.fromtimestamp(view.began if view and view.began and length else data.began, UTC)
     others = sum(peer.trains and bool(peer.peer) for peer in data.peers) - 1
     with_ = f"with {plural(others, 'peer')}" if others > 0 else "alone so far"
     has_only_run = run is not None and bool(run.chart) and not data.peers[0].samples

@@ -4,6 +4,7 @@ import secrets
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -57,18 +58,17 @@ from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol import summaries as protocol_summaries
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest
-from p2ptrain.protocol.types import clean, peer_text, short
+from p2ptrain.protocol.types import clean, peer_text
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data import mix
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
     from p2ptrain.planning.bases import Recommendation
-    from p2ptrain.protocol.types import PeerId
 
 
 GOAL_FIELDS = goal.GOAL_FIELDS
-CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec", "about")
+CHANGEABLE = ("name", "days", "steps", "tokens", "target_loss", "codec", "about")
 """Fields that can change without invalidating the weights."""
 
 _TEXTS = ("name", "about")
@@ -211,12 +211,6 @@ def _show_plan(home: Home, manifest: Manifest, bases: list[Recommendation], opti
         warn("\n".join(alternatives.base_lines(base, ("command", command))))
 
 
-def _called(member: PeerId) -> str:
-    from p2ptrain.net.trust.identity import nickname
-
-    return f"{nickname(member)} ({short(member)})"
-
-
 def _has_steps() -> bool:
     return click.get_current_context().get_parameter_source("steps") is not ParameterSource.DEFAULT
 
@@ -302,7 +296,7 @@ def show(home: Home, name: str | None, json_file: str | None) -> None:
 
 @swarm.command(
     "set",
-    epilog="\b\nExamples:\n  p2ptrain swarm set steps=50000\n"
+    epilog="\b\nExamples:\n  p2ptrain swarm set days=21\n  p2ptrain swarm set steps=50000\n"
     "  p2ptrain swarm set --swarm friends codec=bf16\n"
     '  p2ptrain swarm set name=friends "about=Sorts pictures of clothes"',
 )
@@ -312,8 +306,8 @@ def show(home: Home, name: str | None, json_file: str | None) -> None:
 def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
     """Change a swarm's goal, name or description. Members continue from their weights.
 
-    The goal is `steps`, `tokens` or `target_loss`. People see `name` and `about`. Until another computer has
-    joined, you can also change `codec`.
+    The goal is `days` from the start, `steps`, `tokens` or `target_loss`. People see `name` and `about`.
+    Until another computer has joined, you can also change `codec`.
     """
     changes = parse_settings(settings)
     for key, _, typed in (pair.partition("=") for pair in settings):
@@ -328,18 +322,28 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
 def change_settings(home: Home, folder: SwarmFolder, changes: dict[str, Any]) -> bool:
     """Change a swarm, and return whether members had to be told. `steps` and `tokens` replace each other."""
     fixed = next((key for key in changes if key not in CHANGEABLE), None)
+    if fixed in ("people", "hours"):
+        raise ConfigError(
+            f"`{fixed}` only shaped the plan: any number of people can come, at any hours",
+            "to fit the goal to the pace that they have, set `days`",
+        )
     if fixed is not None:
         raise ConfigError(
             f"a swarm's `{fixed}` cannot be changed, only {', '.join(CHANGEABLE)}",
             "create a new swarm with `p2ptrain swarm create`",
         )
-    from p2ptrain.operations.swarms import naming
+    if "days" in changes and changes.keys() & {"steps", "tokens"}:
+        raise ConfigError("`days` sets the steps or tokens by itself", "give only one of them")
+    from p2ptrain.operations.swarms import finishing, naming
 
     texts = {key: naming.checked(key, str(value)) for key, value in changes.items() if key in _TEXTS}
-    others = {key: value for key, value in changes.items() if key not in _TEXTS}
+    others = {key: value for key, value in changes.items() if key not in (*_TEXTS, "days")}
     has_told = False
     if others:
         has_told |= goal.change(home, folder, others)
+    if "days" in changes:
+        finishing.set_days(home, folder, datetime.now(), changes["days"])
+        has_told = True
     if texts:
         has_told |= naming.change(home, folder, texts)
     return has_told
@@ -460,33 +464,22 @@ def admit(home: Home, code: tuple[str, ...]) -> None:
 )
 @click.argument("peer")
 @swarm_option
+@click.option("--compromised", is_flag=True, help="It was broken into: also remove those it has admitted.")
 @click.option("--undo", is_flag=True, help="Restore the membership.")
 @yes_option
 @pass_home
-def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> None:
-    """Remove PEER from the swarm. A prefix of its id is enough.
+def revoke(home: Home, peer: str, name: str | None, compromised: bool, undo: bool, yes: bool) -> None:
+    """Remove PEER from the swarm. Give its name, or the start of its id.
 
-    Members stop connecting to it, and its certificate is not renewed. On an owner's computer, this is a vote.
+    It is told, and stops training. The members that it has admitted stay.
+    On an owner's computer, this is a vote.
     """
-    from p2ptrain.daemon.public.owners import cast_vote, confirm_votes, is_owner
-    from p2ptrain.net.admission.succession import Motion, VoteAction
+    from p2ptrain.operations.swarms import members
 
-    folder = find_swarm(home, name)
-    if is_owner(folder):
-        member = folder.find_member(peer)
-        confirm(f"Vote to remove {peer_text(member)} from {folder.title}?", yes or undo)
-        say(cast_vote(folder, Motion(VoteAction.READMIT if undo else VoteAction.REVOKE, member)))
-        return notify_daemon(home, folder)
-    folder.need_root()
-    member = folder.find_member(peer)
-    if member == folder.identity().peer:
-        raise ConfigError("this computer created the swarm and cannot be revoked", "`p2ptrain swarm leave`")
-    confirm(f"Remove {peer_text(member)} from {folder.title}?", yes or undo)
     if undo:
-        confirm_votes(folder)
-    folder.decide(lambda state: state.readmit(member) if undo else state.revoke(member))
-    say(f"{_called(member)} {'is a member again' if undo else 'was revoked'}")
-    notify_daemon(home, folder)
+        members.readmit(home, find_swarm(home, name), peer)
+    else:
+        members.remove(home, find_swarm(home, name), peer, is_compromised=compromised, yes=yes)
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm delegate k3f7q2xw")
@@ -494,20 +487,21 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
 @swarm_option
 @pass_home
 def delegate(home: Home, peer: str, name: str | None) -> None:
-    """Let PEER admit members and renew their certificates. A prefix of its id is enough.
+    """Let PEER admit members and renew their certificates. Give its name, or the start of its id.
 
     It can do so for up to 90 days while this computer is off. `swarm revoke` ends the delegation.
     """
     from p2ptrain.net.trust.certificates import wall_clock
+    from p2ptrain.operations.swarms.members import find_member
 
     folder = find_swarm(home, name)
     root = folder.need_root()
-    member = folder.find_member(peer)
-    if member == folder.identity().peer:
+    member = find_member(home, folder, peer)
+    if member.peer == folder.identity().peer:
         raise ConfigError("this computer created the swarm and can already admit members")
-    certificate = root.delegate(member, wall_clock())
+    certificate = root.delegate(member.peer, wall_clock())
     folder.decide(lambda state: state.delegate(certificate))
-    say(f"{_called(member)} can now admit and renew members; new invites will include it")
+    say(f"{member} can now admit and renew members; new invites will include it")
     notify_daemon(home, folder)
 
 

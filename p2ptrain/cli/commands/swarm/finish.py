@@ -1,4 +1,4 @@
-"""`swarm finish`: decay the learning rate, and end the run by a date."""
+"""`swarm finish`: end the run soon, or by a date."""
 
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -26,7 +26,7 @@ WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", 
 @yes_option
 @pass_home
 def finish(home: Home, by: str | None, name: str | None, yes: bool) -> None:
-    """Decay the learning rate and end the run early. `swarm set tokens=…` lets it go on later."""
+    """End the run soon, or by a date, which may be later than planned."""
     now = datetime.now()
     ends = read_date(by, now) if by else None
     finish_run(home, find_swarm(home, name), now, ends, yes)

@@ -159,17 +159,19 @@ def _format(details: dict[str, Any]) -> str:
 @click.option("--undo", is_flag=True, help="Make it an ordinary member again.")
 @pass_home
 def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
-    """Let PEER act for the absent founder.
+    """Let PEER act for the absent founder. Give its name, or the start of its id.
 
     An owner can invite, revoke and name other owners.
     """
     from p2ptrain.daemon.public import owners
     from p2ptrain.net.admission.succession import Motion, VoteAction
+    from p2ptrain.operations.swarms.members import find_member
 
     folder = find_swarm(home, name)
-    member, tally = folder.find_member(peer), folder.tally()
+    found, tally = find_member(home, folder, peer), folder.tally()
+    member = found.peer
     if (member in tally.owners) != undo:
-        return say(f"{short(member)} is {'not' if undo else 'already'} an owner")
+        return say(f"{found} is {'not' if undo else 'already'} an owner")
     if owners.is_owner(folder):
         action = VoteAction.REMOVE_OWNER if undo else VoteAction.ADD_OWNER
         say(owners.cast_vote(folder, Motion(action, member)))
@@ -179,7 +181,7 @@ def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
         raise ConfigError("neither the founder nor a revoked member can be named as an owner")
     named = [one for one in tally.owners if one != member] if undo else [*tally.owners, member]
     owners.set_rules(folder, owners=tuple(named), stewards=tally.rules.stewards if tally.rules else 0)
-    say(f"{short(member)} is {'no longer' if undo else 'now'} an owner; see `p2ptrain swarm succession`")
+    say(f"{found} is {'no longer' if undo else 'now'} an owner; see `p2ptrain swarm succession`")
     notify_daemon(home, folder)
 
 

@@ -76,6 +76,11 @@ def choose(
         ConfigError: the settings or the data do not fit the swarm.
     """
     swarms, path = Swarms(home.swarms), resolve_data_path(data)
+    if swarm is None and task is None and strategy and swarms.all():
+        last = swarms.find(None)
+        if strategy != last.manifest().strategy and not last.manifest().is_attached:  # the same, another way
+            task, own = last.manifest().task, last.own_data()
+            path, settings = path or own.path, settings or own.typed
     if swarm is None and task is not None:
         same_task = [other for other in swarms.all() if other.manifest().task == task]
         matches = [other for other in same_task if is_meant(other, path, settings)]
@@ -98,7 +103,7 @@ def choose(
         if strategy not in (None, folder.manifest().strategy):
             raise ConfigError(
                 f"`{folder.manifest().name}` has another strategy, which cannot be changed",
-                "use `--task` without SWARM to create a new swarm",
+                "leave out the swarm's name, to begin a new swarm with that strategy",
             )
         if settings and sorted(settings) != sorted(folder.own_data().typed):
             raise ConfigError(

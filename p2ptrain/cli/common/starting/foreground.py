@@ -32,7 +32,7 @@ from p2ptrain.daemon.reporting.logs import logging_to
 from p2ptrain.display import brevity, formatting, scores
 from p2ptrain.display.progress import TEXT_TASKS, quality
 from p2ptrain.home.config import Config, load_config, stays_awake
-from p2ptrain.home.home import AlreadyRunningError, Home, lock_home
+from p2ptrain.home.home import BOOTSTRAP_FILE, AlreadyRunningError, Home, lock_home
 from p2ptrain.home.settings import replace_file
 from p2ptrain.home.swarms import SwarmFolder, Swarms, own_identity
 from p2ptrain.operations.data.files import require_data
@@ -49,7 +49,6 @@ from p2ptrain.system.server_install import require_torch
 
 POLL_INTERVAL_S = 2.0
 
-BOOTSTRAP_FILE = "bootstrap.json"
 SERVICE_MANAGERS = ("systemd", "launchd", "task-scheduler")
 
 
@@ -68,7 +67,7 @@ def run_trainer_node(
     if options.started_by in SERVICE_MANAGERS and unpaired_options(home):
         run_unpaired_server(home, options.started_by)
         return
-    if options.started_by in SERVICE_MANAGERS and (bootstrap := _last_bootstrap(home)):
+    if options.started_by in SERVICE_MANAGERS and (bootstrap := last_bootstrap(home)):
         run_bootstrap_node(home, bootstrap, options.started_by)
         return
     require_torch()
@@ -131,7 +130,7 @@ def run_unpaired_server(home: Home, started_by: str = "") -> None:
         run_bootstrap_node(home, BootstrapOptions(folder.path.name, {}, {}), started_by)
 
 
-def _last_bootstrap(home: Home) -> BootstrapOptions | None:
+def last_bootstrap(home: Home) -> BootstrapOptions | None:
     """Return the options of this home's last run, if that was a server of a swarm that it still has."""
     path = home.path / BOOTSTRAP_FILE
     try:
@@ -188,7 +187,7 @@ async def _run(
         await daemon.run()
         while daemon.has_new_goal:  # a pause persists on disk, and the settings may have changed
             if mode is StartMode.SERVE:
-                daemon = make(_bootstrap_config(home, folder, _last_bootstrap(home)), mode)
+                daemon = make(_bootstrap_config(home, folder, last_bootstrap(home)), mode)
             else:
                 daemon = make(overridden(load_config(home.config), options), StartMode.TRAIN)
             await daemon.run()
@@ -229,5 +228,8 @@ def _status_text(status: Status) -> str:
     """Format a status, as in `training: step 318, held out: loss 0.842, accuracy 71.80 %; <reason>`."""
     node = status.node
     measured = quality(node.loss, node.accuracy, is_text=status.swarm.task in TEXT_TASKS)
-    facts = f"step {node.step}, {scores.own(status) if node.chats else f'held out: {measured}'}; "
+    score = scores.own(status) if node.chats else f"held out: {measured}"
+    if common := scores.swarms(status):
+        score = f"held out: {quality(common.loss, common.accuracy, is_text=status.swarm.task in TEXT_TASKS)}"
+    facts = f"step {node.step}, {score}; "
     return f"{formatting.state(status)}: {facts if node.loss is not None else ''}{node.reason}"

@@ -58,7 +58,9 @@ def prepare(
         if not choice.is_new:
             frontend.current().turn_to(folder)
         switches = running is not None and running.swarm.id != folder.swarm.hex()
-        if running and not (may_stop(running) and (options["task"] or options["data"])):
+        if running and not (
+            may_stop(running) and (options["task"] or options["data"] or options["strategy"])
+        ):
             refuse_to_switch(running, folder, "run `p2ptrain stop`, and then this command again")
         if switches or running is None:
             check_options(
@@ -119,7 +121,7 @@ def _say_what_stays(folder: SwarmFolder, options: dict[str, Any]) -> None:
     if options["objective"] not in (None, manifest.objective):
         warn(f"`{folder.title}` keeps its objective; `p2ptrain swarm create` makes another swarm")
     if group_wishes.given(options):
-        say(f"`{folder.title}` keeps its plan; `swarm finish` and `swarm set tokens=…` change its length")
+        say(f"`{folder.title}` keeps its plan; `swarm set days=…` and `swarm finish` change its length")
 
 
 def _is_new_goal(folder: SwarmFolder, steps: int, tokens: int) -> bool:
@@ -128,7 +130,7 @@ def _is_new_goal(folder: SwarmFolder, steps: int, tokens: int) -> bool:
     if (manifest.steps, manifest.tokens) == (steps, tokens):
         return False
     first = read_manifest(folder.record().manifest)
-    if (manifest.corners and 0 < tokens == first.tokens) or (
+    if ((manifest.corners or manifest.ends_at) and 0 < tokens == first.tokens) or (
         folder.stage() > 1 and (steps, tokens) == (first.steps, first.tokens)
     ):
         say("the goal has been changed since, and stays; `p2ptrain swarm set tokens=…` changes it again")

@@ -64,6 +64,8 @@ class OwnStatus:
     def _state(self, node: NodeView) -> str:
         parts = self._parts
         rule = parts.enforcer.manners.reason
+        if parts.network.manager.removal:
+            return "removed"
         if rule == "disk_full":
             return "disk_full"
         if node.state == State.PAUSED and parts.enforcer.awaits_consent:

@@ -1,12 +1,13 @@
 """Watches the node, keeps the account of its run up to date, and stores it."""
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from p2ptrain.control.run import LOSS_MAX, RunPoint, RunRollback
+from p2ptrain.control.run import LOSS_MAX, Average, RunPoint, RunRollback
 from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.daemon.reporting.run_summary import curve, exchange
 from p2ptrain.daemon.reporting.run_summary.own_status import OwnStatus
@@ -18,7 +19,7 @@ from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView, State
 from p2ptrain.protocol.caveats import KINDS
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, peer_text
 from p2ptrain.protocol.version import PROTOCOL
 
 EVERY_S: Seconds = 3.0
@@ -123,7 +124,14 @@ class AccountService:
             curve=self._curve.points,
             rollbacks=self._curve.rollbacks,
             caveats=self._caveats(),
+            average=self._average(unix_time),
         )
+
+    def _average(self, unix_time: float) -> Average | None:
+        last = self._node.context.board.average
+        if last is None or not math.isfinite(last.before + last.after):
+            return None
+        return Average(unix_time - (loop_time() - last.at), peer_text(last.partner), last.before, last.after)
 
     def _own_caveats(self, view: NodeView) -> tuple[str, ...]:
         """Read them only when they may have changed, since they are on disk."""

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from p2ptrain.coordination.board import Counted
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.messages import Offer
@@ -258,6 +259,8 @@ class Offers:
         following.pass_followers(upstream.peer)
         use_time(member, upstream.peer, offer, signers)
         self._provisional.on_snapshot(upstream.peer, label_of(offer))
+        if member.serves and signers == 1 and (added := offer.position.work - member.history.tip.work) > 0:
+            self._ctx.board.counted.append(Counted(offer.position.work, {upstream.peer: added}))
         then = partial(self._on_taken, upstream, offer, self._left_behind(offer))
         return following.open(partial(following.replica.take, offer), then)
 

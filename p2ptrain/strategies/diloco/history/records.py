@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from typing import cast
 
+from p2ptrain.coordination.board import Counted
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.limits import SIGNATURES_PER_S
 from p2ptrain.protocol.types import PeerId, remember
@@ -97,6 +98,7 @@ class Records:
         member.empty_rounds = 0 if record.means or member.is_done else member.empty_rounds + 1
         if record.means and not record.final:
             member.effective_members = record.effective_members
+        added = record.work - member.history.tip.work
         member.history.add(record)
         held = len(member.standings.held)
         member.standings.on_record(record, is_current=is_current)
@@ -104,6 +106,7 @@ class Records:
             member.store()
         workers = self._workers(incoming, record)
         self._provisional.on_record(record, workers, is_current=is_current)
+        self._count(record, workers, added)
         member.followed = member.work.samples
         member.added_at = self._ctx.now
         for peer in record.members if is_current else ():
@@ -121,6 +124,14 @@ class Records:
             return self._following.leader.tally.workers if record.means else []
         counts = zip(incoming.carried, record.counted, strict=False)
         return [claim.sender for claim, count in counts if count] + ([record.author] if record.own else [])
+
+    def _count(self, record: Record, workers: list[PeerId], added: int) -> None:
+        """Divide the work that a record has `added` among its workers, for their credit."""
+        others = (peer for peer in workers if peer != record.author)
+        claims = dict(zip(others, filter(None, record.counted), strict=False)) | {record.author: record.own}
+        if added > 0 and (total := sum(claims.values())):
+            shares = {peer: added * count / total for peer, count in claims.items() if count}
+            self._ctx.board.counted.append(Counted(record.work, shares))
 
     def _book_workers(self, workers: list[PeerId], record: Record) -> None:
         self._member.book_workers(workers)
