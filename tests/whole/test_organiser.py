@@ -254,12 +254,15 @@ def words(page):
 async def assert_screens_agree(swarm, expected):
     """Compare the loss, the end and the members in every daemon's `status`, `top` and page."""
     await asyncio.sleep(300)
-    views = await asyncio.gather(*map(fortnight.look, expected))
-    statuses = [one.frame.status for one in views]
+    for _ in range(10):  # a new loss takes a report's time to reach everybody
+        views = await asyncio.gather(*map(fortnight.look, expected))
+        statuses = [one.frame.status for one in views]
+        if len(losses := {one.overview.score.loss for one in statuses}) == 1:
+            break
+        await asyncio.sleep(3)
+    assert len(losses) == 1
     now = views[0].frame.time
     for view, status in zip(views, statuses, strict=True):
-        # A new loss takes a report's time to reach everybody.
-        assert status.overview.score.loss == pytest.approx(statuses[0].overview.score.loss, rel=0.01)
         loss = formatting.number(status.overview.score.loss)
         assert status.overview.pace.ends - now == pytest.approx(statuses[0].progress.ends - now, rel=0.05)
         online = {one.name for one in status.account.members if one.is_online}
