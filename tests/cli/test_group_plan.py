@@ -14,7 +14,9 @@ from p2ptrain.cli.commands.swarm import finish
 from p2ptrain.cli.common.starting import choosing
 from p2ptrain.cli.common.starting.preparing import _is_new_goal
 from p2ptrain.control.api import Progress
+from p2ptrain.control.run import Account, RunPoint
 from p2ptrain.daemon.reporting import daily_pace
+from p2ptrain.daemon.reporting.run_summary.curve import Curve
 from p2ptrain.data import vocabulary
 from p2ptrain.home.config import Config, LimitSettings, load_config
 from p2ptrain.home.home import Home
@@ -275,11 +277,12 @@ def test_the_cooling_counts_only_on_the_hours_that_people_give(daily_h, left_h, 
 
 
 def test_the_end_follows_the_plan_on_the_first_day_and_then_the_days_before():
-    marks, steps, found = [], 0, []
+    curve, steps, found = Curve(1, (), ()), 0, []
     for now in (day * DAY + 60 * minute for day in range(10) for minute in range(240)):
         steps += 60
-        marks = daily_pace.marked(marks, now, steps)
-        found.append(daily_pace.measured_per_day(marks, now, steps) or daily_pace.planned_per_day(DOZEN.plan))
+        curve.add(RunPoint(now, 1, steps * DOZEN.step_tokens, 3.0))
+        daily = daily_pace.measured_per_day(DOZEN, Account(curve=curve.points), now, steps)
+        found.append(daily or daily_pace.planned_per_day(DOZEN.plan))
     assert set(found[:240]) == {12 * 4 * 3600}
     assert found[240:] == pytest.approx([4 * 3600] * 9 * 240, rel=0.15)
     assert daily_pace.end(0, 8 * 3600, 8 * 3600, daily=4 * 3600) == (2 * DAY, "days", None)

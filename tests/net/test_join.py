@@ -16,7 +16,7 @@ from p2ptrain.net.admission.invite import EntryPoint, Invite
 from p2ptrain.net.admission.join import join
 from p2ptrain.net.channel import server as listener
 from p2ptrain.net.trust.authority import Root
-from p2ptrain.net.trust.certificates import check_member, wall_clock
+from p2ptrain.net.trust.certificates import Role, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import RefusedError, UnreachableError
 from p2ptrain.protocol.types import PeerId
@@ -204,10 +204,13 @@ async def test_no_issuer_replies(reception, swarm, closed_port):
 
 
 @pytest.mark.attack
-async def test_an_impostor_hears_nothing(reception, attacks):
+@pytest.mark.parametrize("who", ["a member", "another swarm's issuer"])
+async def test_an_impostor_hears_nothing(reception, other_swarm, attacks, who):
     """A peer with another key listens at the issuer's address."""
     impostor = Identity.create()
-    context = attacks.careless(ssl.PROTOCOL_TLS_SERVER, impostor, reception.swarm.certify(impostor))
+    foreign = other_swarm.issuer.certify(impostor.peer, Role.ISSUER, 0, wall_clock())
+    membership = reception.swarm.certify(impostor) if who == "a member" else foreign
+    context = attacks.careless(ssl.PROTOCOL_TLS_SERVER, impostor, membership)
     async with attacks.Impostor(context) as server:
         port = int(server.address.rpartition(":")[2])
         with pytest.raises(UnreachableError, match="another peer answers"):

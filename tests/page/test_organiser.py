@@ -3,6 +3,7 @@
 import html
 import json
 import re
+import subprocess
 import sys
 from datetime import UTC, datetime
 
@@ -117,23 +118,23 @@ def test_the_screens_of_a_slow_run_that_a_stranger_carries(homes, server, browse
     shorten("daemon.reporting.progress.SPAN_MIN_S", 3)
     founder, stranger = homes("founder"), homes("stranger")
     code = server.command("bootstrap", "--pair", "-d", *server.ports).split()[-1]
+    words = "start", "-d", "--paused", *swarms.text(tmp_path), "--people=3", "--tokens=50M", "--server", code
     with founder._marked():
-        started = founder.call(
-            "start", "-d", "--paused", *swarms.text(tmp_path), "--people=3", "--tokens=50M", "--server", code
-        )
-    assert started.code == 0, started.err
-    assert len(started.err.splitlines()) <= 20, started.err
-    assert "on RTX 4060" in started.out
-    page = re.search(r"http://\S+", started.out.rpartition("To watch")[2])[0]
+        command = [sys.executable, "-m", "p2ptrain", "--home", founder.home, *words]
+        started = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert started.returncode == 0, started.stderr
+    assert len(started.stderr.splitlines()) <= 20, started.stderr
+    assert "on RTX 4060" in started.stdout
+    page = re.search(r"http://\S+", started.stdout.rpartition("To watch")[2])[0]
 
-    run(stranger, "join", started.out, "--yes", "--no-start")
+    run(stranger, "join", started.stdout, "--yes", "--no-start")
     stranger.start()
     measured = server.until(lambda it: it.overview.pace and it.overview.pace.ends, "no pace", PATIENCE_S)
     browser.call("/url", url=page)
     until(lambda: "at this pace" in browser.text("#terms"), "the page keeps the plan's time")
     founder.until(lambda it: it.overview.pace and it.overview.pace.ends, "the founder has no pace")
     assert re.search("Time: ends .* at this pace", run(founder, "invite", "--message"))
-    assert "at this pace" in run(homes("curious"), "join", started.out, "--yes", "--no-start")
+    assert "at this pace" in run(homes("curious"), "join", started.stdout, "--yes", "--no-start")
     manifest = founder.folder.manifest()
     planned, real = (GroupCosts(overview.at_pace(manifest, one)) for one in (None, measured.overview.pace))
     assert real.sent > planned.sent
@@ -185,7 +186,7 @@ def test_a_first_swarm_is_finished_and_others_come_late(homes, server, browser, 
 
     browser.call("/url", url=link)
     assert re.findall(r"\d+\.\d\d %", browser.shown()) == [percent(ended.overview.score.accuracy)]
-    run(late, "join", link, "--yes", "--no-start")
+    run(late, "join", link, "--yes", "--no-start", "--data", swarms.table(tmp_path, 3)[2])
     late.start_paused()
     run(late, "try", swarms.table(tmp_path, 3)[2], "-o", "predicted.csv")
     assert len((tmp_path / "predicted.csv").read_text().splitlines()) == 601

@@ -68,6 +68,10 @@ class _Object(tls.PeerObject):
     def getpeercert(self, binary_form: bool = False) -> Any:
         return msgspec.msgpack.decode(self.shown, type=CertificateChain).leaf if self.shown else None
 
+    def get_unverified_chain(self) -> list[bytes]:
+        chain = msgspec.msgpack.decode(self.shown, type=CertificateChain)
+        return [chain.leaf, chain.issuer]
+
     def prove(self) -> None:
         """Check the peer's chain as OpenSSL would, then apply the product's checks."""
         demands = self.context.verify_mode

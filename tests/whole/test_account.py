@@ -37,13 +37,13 @@ ON_SCREEN = {
     (
         "alone",
         "friend",
-    ): r"Your work reached the server \d+ s ago.* the others are away.* founder away 15 min ago",
+    ): r"Your work reached the server \d+ s ago.* the others are away.* founder \(\w+\) away 15 min ago",
     (
         "outage",
         "friend",
     ): r"last reached the server [78] min ago.* neither the server .* may be lost d doctor",
-    ("return", "founder"): r"friend away 17 min ago",
-    ("failing", "founder"): rf"friend is {FAILING} press 2",
+    ("return", "founder"): r"friend \(\w+\) away 17 min ago",
+    ("failing", "founder"): rf"friend \(\w+\) is {FAILING} press 2",
     ("failing", "friend"): r"last reached the server.* undo any overclocking",
     ("restore", "friend"): r"rolled back by \d+ steps by the founder.* restored",
     ("stage", "server"): r"keeps the model; 2 training.* in stage 2.* restored.* stage 2",
@@ -153,7 +153,10 @@ def test_ten_times_below_the_plan_the_time_left_is_right_after_ten_minutes(cycle
 
 @pytest.mark.parametrize(
     ("strategy", "said"),
-    [("gossip", r"You exchanged weights \d+ s ago"), ("restart", "lead the search|behind 1 other")],
+    [
+        ("gossip", r"You averaged with pc0 \(\w+\) \d+ s ago: loss \S+ before, \S+ after"),
+        ("restart", "lead the search|behind 1 other"),
+    ],
 )
 def test_other_strategies_have_an_account_too(strategy, said):
     frame = fortnight.latecomer(strategy)

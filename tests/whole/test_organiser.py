@@ -247,24 +247,42 @@ def test_two_that_come_at_once_do_not_both_get_in(seed):
 # -- the screens -------------------------------------------------------------------------------------
 
 
+CYCLE_STEPS = 25
+
+
 def words(page):
     return " ".join(html.unescape(re.sub("<[^>]*>", " ", page)).split())
 
 
+async def losses_shown(computer, seconds):
+    async def loss():
+        return computer.daemon._reporter.status().overview.score.loss
+
+    shown = []
+    for _ in range(seconds // 3):
+        await asyncio.sleep(3)
+        shown.append(await computer.process.run(loss()))
+    return shown
+
+
 async def assert_screens_agree(swarm, expected):
     """Compare the loss, the end and the members in every daemon's `status`, `top` and page."""
-    await asyncio.sleep(300)
-    for _ in range(10):  # a new loss takes a report's time to reach everybody
-        views = await asyncio.gather(*map(fortnight.look, expected))
-        statuses = [one.frame.status for one in views]
-        if len(losses := {one.overview.score.loss for one in statuses}) == 1:
-            break
-        await asyncio.sleep(3)
-    assert len(losses) == 1
+    await asyncio.sleep(240)
+    # The toy has a new loss every few seconds. A screen can be a report ahead, or a cycle behind.
+    around = await losses_shown(expected[0], 60)
+    views = await asyncio.gather(*map(fortnight.look, expected))
+    statuses = [one.frame.status for one in views]
+    around += await losses_shown(expected[0], 15)
+    assert all(min(around) <= one.overview.score.loss <= max(around) for one in statuses)
     now = views[0].frame.time
     for view, status in zip(views, statuses, strict=True):
         loss = formatting.number(status.overview.score.loss)
-        assert status.overview.pace.ends - now == pytest.approx(statuses[0].progress.ends - now, rel=0.05)
+        first = statuses[0].progress
+        assert (status.overview.pace.ends, status.progress.ends_by) == (status.progress.ends, first.ends_by)
+        if first.ends_by == "days":  # a day's edge can be a cycle off, and a day has only a few here
+            assert status.progress.steps_per_day == pytest.approx(first.steps_per_day, abs=CYCLE_STEPS / 2)
+        else:
+            assert status.progress.ends - now == pytest.approx(first.ends - now, rel=0.05)
         online = {one.name for one in status.account.members if one.is_online}
         assert online == {one.name for one in expected}
         assert status.overview.training == len(expected) - 1
@@ -287,6 +305,11 @@ async def restart(computers):
         await asyncio.sleep(5)
 
 
+async def skip_days(swarm, days):
+    """All training takes minutes here. The extra hour keeps the edge of a measured day out of those."""
+    await swarm.swarm.skip(days * DAY_S + 3600)
+
+
 def test_a_fortnight():
     async def story(swarm: NamedSwarm):
         founder, old, posted = swarm.founder, swarm.server, swarm.invite
@@ -294,12 +317,12 @@ def test_a_fortnight():
         guest, bad = await guest_of_the_server(swarm), await swarm.member()
         await assert_screens_agree(swarm, [founder, old, guest, bad])
 
-        await swarm.swarm.skip(2 * DAY_S)
+        await skip_days(swarm, 2)
         await remove(swarm, bad)
         await assert_screens_agree(swarm, [founder, old, guest])
         assert removal(bad) == WAS_REVOKED
 
-        await swarm.swarm.skip(3 * DAY_S)
+        await skip_days(swarm, 3)
         await old.stop()
         await swarm.pair(new := swarm.swarm.computer(trains=False))
         assert "invites" not in await remove(swarm, old)
@@ -307,17 +330,20 @@ def test_a_fortnight():
         everybody = [founder, new, guest, late]
         before = await assert_screens_agree(swarm, everybody)
 
-        await swarm.swarm.skip(2 * DAY_S)
-        today = datetime.fromtimestamp(wall_clock().timestamp())
-        await command(swarm, founder, lambda home, folder: finishing.set_days(home, folder, today, 21))
-        await until(lambda: not any(one.up for one in everybody), 120)
-        await restart(everybody)
+        await skip_days(swarm, 2)
+        goals = []
+        for days in (14, 21):
+            today = datetime.fromtimestamp(wall_clock().timestamp())
+            await command(swarm, founder, partial(finishing.set_days, now=today, days=days))
+            await until(lambda: not any(one.up for one in everybody), 120)
+            await restart(everybody)
+            goals.append(founder.folder.manifest().tokens)
         assert {one.folder.manifest().tokens for one in everybody} == {founder.folder.manifest().tokens}
-        assert founder.folder.manifest().tokens > before.progress.goal_tokens
+        assert goals[1] > goals[0] > before.progress.steps * fortnight.STEP_TOKENS
         assert founder.folder.manifest().ends_at == pytest.approx(began + 21 * DAY_S, abs=600)
         await assert_screens_agree(swarm, everybody)
 
-        await swarm.swarm.skip(7 * DAY_S)
+        await skip_days(swarm, 7)
         await restart(everybody)
         after = await assert_screens_agree(swarm, everybody)
         assert after.progress.steps > before.progress.steps

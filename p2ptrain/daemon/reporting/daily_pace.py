@@ -2,27 +2,15 @@
 
 from typing import NamedTuple
 
+from p2ptrain.control.run import Account
 from p2ptrain.coordination.budget import DAY_S
-from p2ptrain.protocol.manifest import Plan
+from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.protocol.types import Seconds
 
-Marks = list[tuple[float, int]]
-"""Unix times, and the swarm's steps then."""
-
-MARK_S: Seconds = 1800.0
-KEPT_DAYS = 7
-
-ALIKE_S: Seconds = 2 * 3600.0
-"""A mark counts if it is from about the same time of day."""
+DAYS_MAX = 7
 
 SOON_S: Seconds = 2 * 3600.0
 """Those who train now probably stay this long."""
-
-
-def marked(marks: Marks, now: float, steps: int) -> Marks:
-    if marks and 0 <= now - marks[-1][0] < MARK_S:
-        return marks
-    return [*(one for one in marks if 0 < now - one[0] < KEPT_DAYS * DAY_S + ALIKE_S), (now, steps)]
 
 
 class End(NamedTuple):
@@ -33,14 +21,16 @@ class End(NamedTuple):
     in_hours: float | None = None
 
 
-def measured_per_day(marks: Marks, now: float, steps: int) -> float | None:
-    """Return the steps a day over as many whole days as are known; None on the first."""
-    for days in range(KEPT_DAYS, 0, -1):
-        off_s, before = min(
-            ((abs(now - days * DAY_S - at), count) for at, count in marks), default=(DAY_S, 0)
-        )
-        if off_s <= ALIKE_S and steps > before:
-            return (steps - before) / days
+def measured_per_day(manifest: Manifest, account: Account, now: float, steps: int) -> float | None:
+    """Return the steps a day over as many whole days as are known; None on the first.
+
+    It goes by the swarm's curve, which members share, so a newcomer has the same pace as the founder.
+    """
+    points = [one for one in account.curve if one.stage == account.stage and manifest.swarm_steps]
+    for days in range(DAYS_MAX, 0, -1):
+        before = [one.work // manifest.step_tokens for one in points if one.time <= now - days * DAY_S]
+        if before and steps > before[-1]:
+            return (steps - before[-1]) / days
     return None
 
 

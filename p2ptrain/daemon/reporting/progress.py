@@ -119,7 +119,6 @@ class ProgressRecord(Struct):
     advanced: UnixTime | None = None
     loss: float | None = None
     measured: UnixTime | None = None
-    marks: daily_pace.Marks = []
     steps_per_s: Annotated[float, Meta(ge=0)] = 0.0
     step_s: Annotated[float, Meta(ge=0)] = 0.0
 
@@ -176,7 +175,7 @@ class ProgressTracker:
         is_finished |= self.outcome is not None and not self._trains
         is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
         plan = manifest.plan if is_joint else None
-        daily = daily_pace.measured_per_day(record.marks, now, record.steps) if is_joint else None
+        daily = daily_pace.measured_per_day(manifest, self.account or Account(), now, record.steps)
         left = 0 if is_halted else goal - record.steps
         speed = self._members_speed(now)
         at_this_pace = now + left / speed if speed else self._pace.reaches(goal, now)
@@ -288,7 +287,6 @@ class ProgressTracker:
                     self._pace.observe(now, *counted)
                     if rate := self._pace._rate(now):  # a count that stands still may be last night's
                         self._record.steps_per_s = self._members_speed(now) or rate
-                        self._record.marks = daily_pace.marked(self._record.marks, now, counted[0])
                 if node.samples:
                     self._samples.append((loop_time(), node.samples))
                 if loop_time() >= save_at:

@@ -264,7 +264,7 @@ class ResourceEnforcer:
                 month_traffic=self._state.traffic.month,
             )
         )
-        self._apply()
+        self._apply(objection)
 
     # -- commands ------------------------------------------------------------------------------------
 
@@ -339,7 +339,7 @@ class ResourceEnforcer:
 
     # -- enforcement ---------------------------------------------------------------------------------
 
-    def _apply(self) -> None:
+    def _apply(self, objection: str) -> None:
         decision, view = self.decision, self.decision.manners
         limits = messages.SetLimits(
             float(decision.duty), decision.threads, int(self._config.limits.gpu_memory)
@@ -356,7 +356,7 @@ class ResourceEnforcer:
         if budget != self._budget:
             self._budget = budget
             self._feed(budget)
-        pause_key = "" if decision.may_train else f"{view.reason} {view.until}"
+        pause_key = "" if decision.may_train else f"{view.reason} {view.until} {objection}"
         if pause_key == self._pause_key:
             return
         self._pause_key = pause_key

@@ -414,10 +414,7 @@ async def _is_reachable(
 async def _ask_whoever_is_there(
     issuer: PeerId, entry_points: list[EntryPoint], invite: Invite, identity: Identity, allow: AddressFilter
 ) -> bytes:
-    """Ask an issuer, or the member that has taken its place, as a new server does under the old one's name.
-
-    An impostor gains nothing: the request holds only for its own id, and the reply must lead to the root.
-    """
+    """Ask an issuer, or the one that has taken its place, as a new server does under the old one's name."""
     try:
         return await _ask(issuer, entry_points, invite.request(identity, issuer), allow)
     except aiohttp.ClientConnectorCertificateError:
@@ -427,14 +424,13 @@ async def _ask_whoever_is_there(
 
         async def ask_heir(address: Address) -> tuple[PeerId, Address]:
             try:
-                return await identify(address, context), address
+                return await identify(address, context, invite.root_key), address
             except UnreachableError as error:
                 raise ConnectionError(error.message) from None
 
         if answer := await race([partial(ask_heir, one) for one in addresses[: limits.ADDRESSES_MAX]], 0.0):
             heir, (host, port) = answer
-            with suppress(OSError, aiohttp.ClientError):  # it is not of this swarm
-                return await _ask(heir, [EntryPoint(host, port, heir)], invite.request(identity, heir), allow)
+            return await _ask(heir, [EntryPoint(host, port, heir)], invite.request(identity, heir), allow)
         raise
 
 

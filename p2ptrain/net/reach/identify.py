@@ -8,7 +8,7 @@ from p2ptrain.net.channel.sockets import cut
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.reach.connector import CONNECT_S, connect
 from p2ptrain.net.reach.large_packets import SilentHandshakeError
-from p2ptrain.net.trust.certificates import HOST_SUFFIX
+from p2ptrain.net.trust.certificates import HOST_SUFFIX, may_admit
 from p2ptrain.net.trust.tls import OtherPeerError, PeerContext
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -20,11 +20,16 @@ STALL_S: Seconds = 5.0
 """A handshake takes one round trip, and a second more for a lost packet."""
 
 
-async def identify(address: Address, context: PeerContext) -> PeerId:
-    """Return the member that proves itself there. Nothing is sent to it. Raises UnreachableError."""
+async def identify(address: Address, context: PeerContext, issuer_under: bytes = b"") -> PeerId:
+    """Return the member that proves itself there. Nothing is sent to it. Raises UnreachableError.
+
+    A newcomer's context verifies no chain. With the root's key as `issuer_under`, it takes only an issuer.
+    """
     try:
         await _shake_hands(address, context, CONNECT_S)
     except OtherPeerError as error:
+        if issuer_under and not may_admit(issuer_under, error.chain):
+            raise UnreachableError("the computer there does not admit to this swarm") from None
         return error.peer
     except ssl.SSLCertVerificationError as error:
         why = getattr(error, "verify_message", "") or error.args[-1]

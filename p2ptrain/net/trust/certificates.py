@@ -279,6 +279,17 @@ def is_issuer_of(root: bytes, issuer: bytes) -> bool:
     return True
 
 
+def may_admit(root_key: bytes, chain: list[bytes]) -> bool:
+    """Return whether a leaf and its issuer, as DER, show one that may admit under this root."""
+    try:
+        leaf, issuer = map(x509.load_der_x509_certificate, chain[:2])
+        Ed25519PublicKey.from_public_bytes(root_key).verify(issuer.signature, issuer.tbs_certificate_bytes)
+        leaf.verify_directly_issued_by(issuer)
+    except _UNREADABLE:
+        return False
+    return read_leaf(chain[0]).role is Role.ISSUER
+
+
 def _check_leaf_use(leaf: x509.Certificate) -> None:
     _check_critical(leaf)
     basic = leaf.extensions.get_extension_for_class(x509.BasicConstraints).value

@@ -42,9 +42,10 @@ KNOCK_BYTES = 12
 
 
 class OtherPeerError(ssl.SSLCertVerificationError):
-    """The certificate is valid but belongs to another member, `peer`."""
+    """The certificate is valid but belongs to another member, `peer`. `chain` has its certificates."""
 
     peer: PeerId
+    chain: list[bytes]
 
 
 class PeerContext(ssl.SSLContext):
@@ -237,7 +238,7 @@ def _proved_peer(connection: PeerObject | PeerSocket) -> PeerId | None:
     peer = member.peer
     if not connection.server_side and connection.dialled != host_name(peer):
         mismatch = OtherPeerError("another peer answers there")
-        mismatch.peer = peer
+        mismatch.peer, mismatch.chain = peer, connection.get_unverified_chain()
         raise mismatch
     if context.refused(peer):
         raise ssl.SSLCertVerificationError("this peer is refused here")

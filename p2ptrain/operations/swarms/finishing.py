@@ -88,6 +88,7 @@ def _progress(home: Home, folder: SwarmFolder) -> Progress:
     """Return the progress with the best pace that is known: today's, the last one, or the plan's."""
     from p2ptrain.daemon.reporting import daily_pace
     from p2ptrain.daemon.reporting.progress import FILE, load_record
+    from p2ptrain.home import account
 
     manifest, status = folder.manifest(), daemon_status(home, folder)
     record = load_record(folder.path / FILE, "all" if manifest.swarm_steps else "each")
@@ -95,7 +96,9 @@ def _progress(home: Home, folder: SwarmFolder) -> Progress:
     if status is not None and status.progress is not None:
         found = status.progress
     else:
-        daily = daily_pace.measured_per_day(record.marks, datetime.now().timestamp(), record.steps)
+        daily = daily_pace.measured_per_day(
+            manifest, account.read(folder), datetime.now().timestamp(), record.steps
+        )
         daily = daily or daily_pace.planned_per_day(plan)
         found = Progress(steps=record.steps, steps_per_day=daily if manifest.swarm_steps else None)
     planned = ((manifest.swarm_steps and plan.people) or 1) / plan.step_s if plan else None

@@ -3,7 +3,7 @@
 import textwrap
 from functools import lru_cache
 
-from rich.cells import chop_cells, set_cell_size
+from rich.cells import cell_len, chop_cells, set_cell_size
 from rich.text import Text
 
 from p2ptrain.control.run import Account, Member
@@ -48,7 +48,6 @@ LOOKS = {
 """By the word for a member's state, in the order of the roster."""
 
 NAME_WIDTH = 13
-ID_WIDTH = len(" (k3f7q2xw)")
 
 
 def wrapped(notice: run_summary.Notice, style: str, width: int) -> list[Text]:
@@ -106,27 +105,26 @@ def roster(model: ViewModel, account: Account, width: int, height: int) -> Text:
         account.members, key=lambda one: (order.index(display_roster.state_of(one).word), -one.seen)
     )
     shown = members if len(members) <= height else members[: max(1, height - 1)]
-    rows = [_row(one, model, account, width) for one in shown]
+    names = [_name(one, model) for one in shown]
+    name_width = max(map(cell_len, names), default=0)
+    rows = [
+        _row(one, set_cell_size(name, name_width), model, account, width)
+        for one, name in zip(shown, names, strict=True)
+    ]
     if len(shown) < len(members):
         rows.append(Text(f"and {len(members) - len(shown)} more; press 2", DIM))
     return lines(*rows, width=width)
 
 
-def _row(member: Member, model: ViewModel, account: Account, width: int) -> Text:
+def _name(member: Member, model: ViewModel) -> str:
+    name = label(set_cell_size(clean(member.name), NAME_WIDTH).rstrip(), member.peer)
+    return "you" if member.peer == model.status.peer else name
+
+
+def _row(member: Member, name: str, model: ViewModel, account: Account, width: int) -> Text:
     state = display_roster.state_of(member)
     symbol, style = LOOKS[state.word]
-    name = label(set_cell_size(clean(member.name), NAME_WIDTH).rstrip(), member.peer)
-    name = "you" if member.peer == model.status.peer else name
-    pieces = [
-        (
-            0,
-            Text.assemble(
-                (f"{symbol} ", style),
-                set_cell_size(name, NAME_WIDTH + ID_WIDTH),
-                (f" {state.word:<8}", style),
-            ),
-        )
-    ]
+    pieces = [(0, Text.assemble((f"{symbol} ", style), name, (f" {state.word}", style)))]
     tokens = account.example_tokens
     speed = f"{display_roster.speed(member, tokens)} {display_roster.unit(tokens)}/s"
     facts = [
@@ -135,4 +133,4 @@ def _row(member: Member, model: ViewModel, account: Account, width: int) -> Text
         clean(member.device),
         speed if state.word == "training" and member.examples_per_s else "",
     ]
-    return fit(pieces + [(rank, Text(fact, DIM)) for rank, fact in enumerate(facts, 1) if fact], width, "  ")
+    return fit(pieces + [(rank, Text(fact, DIM)) for rank, fact in enumerate(facts, 1) if fact], width, " ")
