@@ -97,8 +97,7 @@ def move(member: NodeView | PeerView, strategy: str, names: Mapping[str, str]) -
 
 
 def adoption(source: str, strategy: str) -> str:
-    verb = "restarted from" if strategy == "restart" else "adopted"
-    return f"{verb} {source}'s weights"
+    return f"{'restarted from' if strategy == 'restart' else 'adopted the weights of'} {source}"
 
 
 def situation(status: Status, now: float) -> Notice:

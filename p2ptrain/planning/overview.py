@@ -108,7 +108,7 @@ def subject(manifest: Manifest) -> str:
     """Name the model, as in `a language model of 350 million parameters`."""
     if manifest.is_attached:
         return "the model of the founder's script"
-    kinds = _FILES if manifest.reads_files else DATA_SETS
+    kinds = _FILES if manifest.reads_files or manifest.plan else DATA_SETS  # `advise` has read no files
     kind = kinds[manifest.task][0] if manifest.task in kinds else f"the model of the task {manifest.task}"
     settings = manifest.task_config
     if manifest.reads_files and settings.get("model"):

@@ -202,5 +202,5 @@ def test_restart_selection_names_the_restarts_and_the_winner(
     name = "|".join(row.name for row in result.peers)
     assert re.search(rf"Who won: .* of ({name})", run.stdout)
     for move in result.moves:  # two peers may stay too close for any
-        assert re.match(rf"({name}) restarted from ({name})'s weights", move)
+        assert re.match(rf"({name}).* restarted from ({name}) \(\w{{8}}\)", move)
         assert move in run.stderr

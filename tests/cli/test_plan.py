@@ -105,12 +105,22 @@ def test_advise_plans_a_large_model_without_building_it(home, monkeypatch):
     assert (planned["size"], planned["tokens"]) == ("125m", 2_500_000_000)
     assert planned["goal_seconds"]["2"] < 0.6 * planned["seconds"]["1"] < planned["seconds"]["2"]
     assert planned["sent_per_day"] == pytest.approx(0.5 * 2.5e6 * 86_400)
-    assert "limits.budget = 144GB" in home.call(*words).out
+    assert "limits.budget = 144GB" in home.call(*words, "-v").out
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["text", "text --people 12", "text --people 200 --days 30", "text --gpu RTX3060", "digits --peers 6"],
+)
+def test_advise_is_brief(home, words):
+    advised = home.call("advise", *words.split())
+    assert "next: p2ptrain" in advised.out
+    assert len((advised.out + advised.err).split()) <= 150
 
 
 def test_the_readme_states_the_plan_of_its_real_run(home):
     readme = " ".join((Path(__file__).parents[2] / "README.md").read_text("utf-8").split())
-    advised = home.call("advise", "text", "--people", "12")
+    advised = home.call("advise", "text", "--people", "12", "-v")
     assert "p2ptrain start -d --task text --data fineweb-edu --people 12 --server CODE@HOST" in readme
     assert all(words in advised.out for words in ("such as fineweb-edu", "size 350m", "diloco"))
     assert f"350 million parameters, and each member {re.search(r'sends .+? GB', advised.out)[0]}" in readme
@@ -136,13 +146,13 @@ def test_the_readmes_first_run_needs_no_download(home):
 
 def test_the_manual_shows_the_plan_as_it_is_printed(home):
     page = (Path(__file__).parents[2] / "docs" / "reference" / "PLAN.md").read_text("utf-8")
-    printed = home.call("advise", "text", "--gpu", "RTX 3060").out
+    printed = home.call("advise", "text", "--gpu", "RTX 3060", "-v").out
     assert " ".join(printed[printed.index("the plan for") :].split()) in " ".join(page.split())
 
 
 def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
     def advised(*words):
-        return home.call("advise", "text", "--gpu", "RTX 3060", *words)
+        return home.call("advise", "text", "-v", "--gpu", "RTX 3060", *words)
 
     reply = advised("--json").json
     assert reply["plan"]["strategy"] == reply["advice"][0]["strategy"] == "diloco"
@@ -165,7 +175,7 @@ def test_a_named_strategy_or_its_setting_overrides_the_plans_choice(home, tmp_pa
     created = home.call("swarm", "create", "--task", "text", *sharing, "--up", "1Mbit", *words)
     assert f"strategy {strategy}" in created.out + created.err
     assert (home.folder.manifest().strategy, home.folder.manifest().steps) == (strategy, 0)
-    assert "another strategy" in home.call("start", "--strategy", "restart").err
+    assert "another strategy" in home.call("start", home.folder.title, "--strategy", "restart").err
 
 
 def test_the_plan_knows_the_shortest_cycle_of_diloco():
@@ -206,7 +216,7 @@ def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
 def test_the_command_that_advise_ends_in_creates_the_swarm_of_its_plan(home, tmp_path):
     file = write_story(tmp_path / "my notes.txt")
     advised = home.call(
-        "advise", "text", "--data", file, "--set=size=1m", "--set", "batch_size=2", "--up", "8Mbit"
+        "advise", "text", "-v", "--data", file, "--set=size=1m", "--set", "batch_size=2", "--up", "8Mbit"
     ).out
     created = home.call(*shell_words(advised.rpartition("next: p2ptrain")[2]))
     assert created.code == 0, created.err

@@ -194,3 +194,23 @@ def test_a_first_swarm_is_finished_and_others_come_late(homes, server, browser, 
     card = json.loads((tmp_path / "model.json").read_bytes())
     assert (card["members"], card["measured_on"]) == (2, "2 members' held-out data")
     assert "test accuracy" not in exported
+
+
+def test_start_with_another_strategy_begins_a_swarm_beside_the_first(homes):
+    owner = homes("owner")
+    owner.found(task="digits")
+    first = owner.folder
+    owner.start("start", "--strategy=restart", "--paused")
+    assert (owner.now().swarm.strategy, owner.now().swarm.task) == ("restart", "digits")
+    assert first.manifest().strategy == "gossip"
+
+
+def test_start_on_a_server_runs_the_server_again(homes, server):
+    founder = homes("founder")
+    founder.found(task="digits")
+    founder.start_paused()
+    pair(founder, server, "localhost")
+    run(server, "stop")
+    server.command("start", "-d")
+    assert server.now().node.state == "serving"
+    until(lambda: meets(founder, server), "it does not listen where it did")

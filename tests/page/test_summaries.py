@@ -40,7 +40,7 @@ class Author:
         return sign_summary(self.identity, self.membership.swarm, TrainingSummary(time=time, **fields))
 
     def store(self, folder: Path, revoked: Any = ()) -> SummaryStore:
-        return SummaryStore(folder / "summaries", self.membership, revoked.__contains__)
+        return SummaryStore(folder / "summaries", self.membership, lambda member: member.peer in revoked)
 
 
 def test_any_order_gives_the_same_bounded_store(tmp_path: Path) -> None:

@@ -216,14 +216,14 @@ def test_a_relay_is_named(model: ViewModel) -> None:
     relay, other = model.status.node.peers[:2]
     traffic = (PeerTraffic(other.peer, f"relay through {relay.short}", 0, 0),)
     paths = {row.path for row in rows(viewed(Frame(model.time, model.status), traffic=traffic))}
-    assert f"relay through {relay.name}" in paths
+    assert f"relay through {relay.name} ({relay.peer[:8]})" in paths
 
 
 def test_a_search_shows_who_restarted_from_whom_and_no_leader_once_it_is_over() -> None:
     frame = searching()[-1]
     _, source, *_ = frame.status.node.peers
     shown = leaderboard(viewed(frame), 80, 9).plain
-    assert f"restarted from {source.name}'s weights at step 1500" in shown
+    assert f"restarted from {source.name} ({source.peer[:8]}) at step 1500" in shown
     assert "leads" in shown
     assert (
         "leads"

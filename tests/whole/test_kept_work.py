@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import click
 
-from p2ptrain.cli.commands.peers import _roster_rows
+from p2ptrain.cli.commands.peers import _rows
 from p2ptrain.cli.commands.status import format_status
 from p2ptrain.display import run_summary
 from p2ptrain.net.blobs.pull import Puller
@@ -64,6 +64,6 @@ def test_a_member_and_the_founder_see_lost_work():
     (told,) = warnings_of(founder)
     assert "of cem's work reaches the model: its updates arrive too late" in told
     assert warnings_of(ann) == []
-    kept = {row[1]: row[-1] for row in _roster_rows(founder.account)}
+    kept = {row["MEMBER"].split()[0]: row["WORK KEPT"] for row in _rows(founder, verbose=False)}
     assert "too late" in kept["cem"]
     assert int(kept["bob"].removesuffix(" %")) >= 85

@@ -273,7 +273,8 @@ async def assert_screens_agree(swarm, expected):
     views = await asyncio.gather(*map(fortnight.look, expected))
     statuses = [one.frame.status for one in views]
     around += await losses_shown(expected[0], 15)
-    assert all(min(around) <= one.overview.score.loss <= max(around) for one in statuses)
+    # Each takes the median of the reports that it has, and the toy's members differ by a thousandth.
+    assert all(min(around) - 0.001 <= one.overview.score.loss <= max(around) + 0.001 for one in statuses)
     now = views[0].frame.time
     for view, status in zip(views, statuses, strict=True):
         loss = formatting.number(status.overview.score.loss)

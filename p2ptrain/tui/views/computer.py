@@ -174,7 +174,7 @@ def headline(model: ViewModel, width: int) -> Text:
         ]
         if token_bytes := run.test_token_bytes if tested else run.token_bytes:
             pieces.append(
-                (7, _named("bits per byte", progress.shown_bits_per_byte(loss, token_bytes), style))
+                (3, _named("bits per byte", progress.shown_bits_per_byte(loss, token_bytes), style))
             )
         first = status.swarm.best_by.removeprefix("-")
         own = sorted(node.metrics.items(), key=lambda named: named[0] != first)[:OWN_METRICS_MAX]

@@ -214,7 +214,7 @@ def _search_row(row: PeerRow, *, leads: bool) -> Text:
     text = Text().append(f"{row.symbol} ", row.style).append_text(_name(row, 14))
     if row.loss is None:
         return text.append(row.label, DIM)
-    text.append("loss ", DIM).append(f"{number(row.loss):<7} ")
+    text.append("loss ", DIM).append(f"{number(row.loss):<6} ")
     return text.append("leads", f"bold {GOOD}") if leads else text.append_text(safe_text(row.last_move, DIM))
 
 
@@ -288,6 +288,7 @@ def _words(name: str, width: int, rank: int) -> PeerColumn:
 COLUMNS = (
     PeerColumn("state", 10, 0, _state_cell, lambda row: row.order, right=False),
     PeerColumn("peer", 16, 0, _name_cell, lambda row: row.name.lower(), right=False),
+    PeerColumn("id", 8, 3, lambda row: (row.peer[:8], DIM), lambda row: row.peer, right=False),
     _numeric("loss", 7, 4, "loss", number),
     _numeric("accuracy", 8, 7, "accuracy", partial(percent, digits=1), descending=True),
     _words("device", 9, 1),

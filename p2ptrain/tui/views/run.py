@@ -124,13 +124,16 @@ def _name(member: Member, model: ViewModel) -> str:
 def _row(member: Member, name: str, model: ViewModel, account: Account, width: int) -> Text:
     state = display_roster.state_of(member)
     symbol, style = LOOKS[state.word]
-    pieces = [(0, Text.assemble((f"{symbol} ", style), name, (f" {state.word}", style)))]
+    head = Text.assemble((f"{symbol} ", style), name, (f" {state.word}", style))
+    if member.is_online:
+        head.pad_right(len("training") - len(state.word))
+    else:
+        head = fit([(0, head), (1, Text(display_roster.last_visit(member, model.time), DIM))], width, " ")
     tokens = account.example_tokens
     speed = f"{display_roster.speed(member, tokens)} {display_roster.unit(tokens)}/s"
     facts = [
-        "" if member.is_online else display_roster.last_visit(member, model.time),
         state.reason,
         clean(member.device),
         speed if state.word == "training" and member.examples_per_s else "",
     ]
-    return fit(pieces + [(rank, Text(fact, DIM)) for rank, fact in enumerate(facts, 1) if fact], width, " ")
+    return fit([(0, head), *((at, Text(fact, DIM)) for at, fact in enumerate(facts, 1) if fact)], width, "  ")
