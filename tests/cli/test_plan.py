@@ -175,7 +175,7 @@ def test_a_named_strategy_or_its_setting_overrides_the_plans_choice(home, tmp_pa
     created = home.call("swarm", "create", "--task", "text", *sharing, "--up", "1Mbit", *words)
     assert f"strategy {strategy}" in created.out + created.err
     assert (home.folder.manifest().strategy, home.folder.manifest().steps) == (strategy, 0)
-    assert "another strategy" in home.call("start", home.folder.title, "--strategy", "restart").err
+    assert "another strategy" in home.call("start", "text", "--strategy", "restart").err
 
 
 def test_the_plan_knows_the_shortest_cycle_of_diloco():

@@ -83,7 +83,7 @@ def test_the_overview_has_no_name_from_private_files(task, data):
         name="test", task=task, task_config=settings, plan=Plan(parameters=9, device="", step_s=1)
     )
     view = overview.overview_of(manifest, Account(caveats=(*KINDS, "SECRET")), None)
-    said = [words.subject(view), words.rows(view), overview.costs(manifest, Config())]
+    said = [words.subject(view), words.rows(view), overview.costs(manifest, Config(), view.pace)]
     assert "SECRET" not in str(said)
     assert len(words.caveats(view)) == len(KINDS)
 

@@ -21,9 +21,12 @@ NAMES = {"o7cinpl6": "mint-jay"}
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        ("relay through o7cinpl6", "relay through mint-jay"),
-        ("o7cinpl6's turn, not abcdefgh's.", "mint-jay's turn, not abcdefgh's."),
-        ("o7cinpl6: run `p2ptrain swarm revoke o7cinpl6`", "mint-jay: run `p2ptrain swarm revoke o7cinpl6`"),
+        ("relay through o7cinpl6", "relay through mint-jay (o7cinpl6)"),
+        ("o7cinpl6's turn, not abcdefgh's.", "mint-jay (o7cinpl6)'s turn, not abcdefgh's."),
+        (
+            "o7cinpl6: run `p2ptrain swarm revoke o7cinpl6`",
+            "mint-jay (o7cinpl6): run `p2ptrain swarm revoke o7cinpl6`",
+        ),
         ("/home/o7cinpl6/data", "/home/o7cinpl6/data"),
     ],
 )

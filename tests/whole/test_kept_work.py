@@ -1,6 +1,7 @@
 """A member whose updates do not arrive is told so, and so is the founder. Sound members are not."""
 
 import asyncio
+import re
 from unittest.mock import patch
 
 import click
@@ -62,7 +63,7 @@ def test_a_member_and_the_founder_see_lost_work():
     assert cem.account.kept_percent < 70
     assert any("of this computer's work reaches the model, because" in one for one in warnings_of(cem))
     (told,) = warnings_of(founder)
-    assert "of cem's work reaches the model: its updates arrive too late" in told
+    assert re.search(r"of cem \(\w+\).s work reaches the model: its updates arrive too late", told)
     assert warnings_of(ann) == []
     kept = {row["MEMBER"].split()[0]: row["WORK KEPT"] for row in _rows(founder, verbose=False)}
     assert "too late" in kept["cem"]

@@ -113,7 +113,7 @@ def test_checked_work_decides_the_rank_and_is_shown_in_tokens(capsys):
     assert (first.peer, formatting.checked(second.total)) == (peer_text(A), "0")
     assert "3.2 million tokens checked" in badge(first, "swarm")
     assert formatting.credit(OwnCredit(row=first), facts_max=1) == "3.2 million tokens checked"
-    _show_own(OwnCredit(row=first), True)
+    _show_own(OwnCredit(row=first), {"checked": formatting.checked})
     assert capsys.readouterr().out.split()[2:3] == ["checked"]
 
 
