@@ -56,6 +56,7 @@ from p2ptrain.net.reach.client import (
     PendingResponse,
     ask_once,
     explain,
+    is_refusal,
 )
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.reach.dial_back import DialBack
@@ -151,6 +152,8 @@ class Transport:
         admits = reception is not None and reception.admits
         self._server = tls.server_context(identity, membership, refused, void, admits=admits)
         self._pool = LinkPool(events, self.traffic)
+        self.refusers: set[PeerId] = set()
+        """The members that have turned a dial away. The owner clears it."""
         self._pending = PendingFrames()
         rng = random.Random(identity.peer)
         self._upgrades = RelayUpgrader(self._upgradable, self._upgrade, rng)
@@ -411,6 +414,8 @@ class Transport:
             blocked = (
                 f"; if it is running, its firewall blocks TCP port {neighbour.port}" if neighbour else ""
             )
+            if is_refusal(error):
+                self.refusers.add(peer)
             self._events.peer_down(peer, explain(error) + blocked)
             return False
         finally:

@@ -15,7 +15,7 @@ HOME = SwarmSpec(weights_bytes=1.1e6, peers=4, up=2.5e6, down=12.5e6, step_s=0.0
 DEEP = (1.0, 2.0, 3.0, 3.0, 2.0, 1.0)
 
 
-QUICK = ("advise", "digits", "--step-time", "5ms")
+QUICK = ("advise", "digits", "-v", "--step-time", "5ms")
 
 
 def test_every_strategy_gets_a_row_and_a_reason_and_the_best_a_command() -> None:

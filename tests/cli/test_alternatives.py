@@ -19,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 
 def test_a_text_that_cannot_fill_the_hours_gets_a_base_with_its_licence(home, tmp_path):
-    words = "advise", "text", "--data", write_story(tmp_path / "a.txt"), "--share-data", "--people=12"
+    words = "advise", "text", "-v", "--data", write_story(tmp_path / "a.txt"), "--share-data", "--people=12"
     printed = home.call(*words).out
     assert all(one in printed for one in ("Qwen/Qwen3-1.7B-Base", "Apache-2.0", "lora=64", "of 672 h"))
     assert printed.count("p2ptrain ") == 1
@@ -63,7 +63,7 @@ def test_advice_counts_with_the_tokeniser_of_the_base_and_loads_no_weights(home,
     with monkeypatch.context() as patch:
         patch.delattr(pretrained, "read_base")
         advice = home.call("advise", *words, "--json").json
-        printed = home.call("advise", *words).out
+        printed = home.call("advise", *words, "-v").out
         named = home.call("advise", *words, f"--set=model={base}", "--set=lora=64", "--json").json["plan"]
     assert home.call(*shell_words(printed.rpartition("next: ")[2].strip())[1:], "--set=context=32").code == 0
     made = home.folder.manifest()
@@ -135,7 +135,7 @@ def test_a_crowd_is_told_how_many_are_useful(home):
     assert 12 < evenings["crowd"]["useful"] <= evenings["plan"]["people"] == 64
     assert (shifts["crowd"]["online"], shifts["plan"]["people"]) == (84, 384)
     assert advised("--people=12")["crowd"] is None
-    assert "the others" in home.call("advise", "text", "--people=10000").out
+    assert "the others" in home.call("advise", "text", "--people=10000", "-v").out
 
 
 def test_a_command_for_one_source_says_which_it_takes(home):

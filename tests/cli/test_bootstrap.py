@@ -1,5 +1,6 @@
 """`bootstrap`: a node that admits, introduces and relays, and never trains."""
 
+import re
 import sys
 from pathlib import Path
 
@@ -95,7 +96,7 @@ def test_it_admits_and_introduces_while_the_founder_is_off(homes: MakeHome) -> N
     assert "serving" in shown
     assert "admitting" in shown
     assert "2 peers" in shown
-    assert "server" in first.call("peers").out.partition("MEMBER")[0]
+    assert re.search(rf"{bootstrap.name} \(\w+\) +server", first.call("peers").out)
     assert bootstrap.terminate() == 0
     assert bootstrap.call("replay", bootstrap.folder.journal, "--json").json["divergences"] == []
 

@@ -59,6 +59,7 @@ ELSEWHERE = {
     "strategy check": "tests/sim/test_own_strategy.py: it simulates for half a minute",
     "swarm admit": "test_lan.py: needs a join request",
     "swarm finish": "test_group_plan.py: needs a run with a goal in tokens",
+    "swarm set days": "tests/page/test_organiser.py: needs a measured pace",
     "swarm next": "test_stages.py: needs a trained language model",
     "evaluate --data": "test_stages.py",
     "swarm restore": "test_snapshots.py: needs a run of `diloco`",

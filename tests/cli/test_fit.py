@@ -26,7 +26,7 @@ GB = 10**9
 
 def test_a_group_gets_a_context_of_1024_and_is_told_the_memory(home):
     for words in (("--people=12",), ("--people=3", "--hours=90m", "--days=3")):
-        printed = home.call("advise", "text", *words).out
+        printed = home.call("advise", "text", "-v", *words).out
         assert "--set context=1024" in printed
         assert re.search(r"memory +at least [\d.]+ [GM]B on a GPU, and about [\d.]+ GB of RAM", printed)
 

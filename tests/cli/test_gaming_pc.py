@@ -98,7 +98,7 @@ def test_the_remedy_fits_the_installer_and_the_card(monkeypatch, tmp_path, insta
 
 
 def test_the_plan_states_what_is_written_in_a_day(home):
-    words = "advise", "text", "--gpu=RTX 3060"
+    words = "advise", "text", "-v", "--gpu=RTX 3060"
     assert 50e9 < home.call(*words, "--json").json["plan"]["written_per_day"] < 100e9
     assert re.search(r"writes about [\d.]+ GB a day", home.call(*words).out)
 

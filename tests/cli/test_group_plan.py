@@ -51,7 +51,7 @@ def planned(home, *words):
 
 
 def test_a_dozen_people_get_a_larger_model_that_ends_in_two_weeks(home):
-    plan, printed = planned(home, "--people", "12"), home.call("advise", "text", "--people", "12").out
+    plan, printed = planned(home, "--people", "12"), home.call("advise", "text", "--people=12", "-v").out
     assert (plan["size"], plan["device"], plan["strategy"]) == ("350m", "RTX 4060", "diloco")
     assert 13 < plan["group"]["days"] <= 14
     last = date.today() + timedelta(days=13)
@@ -69,7 +69,7 @@ def test_a_plan_from_days_keeps_its_dates_and_a_goal_in_tokens_has_none(home, tm
     assert home.call("swarm", "set", f"tokens={2 * manifest.tokens}").code == 0
     assert home.folder.manifest().dates is None
 
-    advice = "advise", "text", "--people", "12"
+    advice = "advise", "text", "-v", "--people", "12"
     assert "makes a better model by the same date" in home.call(*advice).out
     assert "more help" not in home.call(*advice, "--tokens", "5B").out
 
@@ -98,7 +98,7 @@ def test_the_plan_says_what_relaying_for_everybody_takes(home):
     together, apart = (planned(home, *words, "--apart", hours)["group"] for hours in ("0.5", "24"))
     assert 12 * 0.9 * together["sent"] < together["relayed"] < 12 * 1.25 * together["sent"]
     assert apart["relayed"] < 0.7 * together["relayed"]
-    assert "relay for everybody" in home.call("advise", "text", *words).out
+    assert "relay for everybody" in home.call("advise", "text", "-v", *words).out
 
 
 def test_fewer_cycles_save_traffic_and_cost_time(home):
@@ -165,7 +165,7 @@ def test_66_mb_of_text_get_more_than_the_smallest_model():
 
 def test_the_command_that_advise_ends_in_founds_the_groups_swarm(home, tmp_path):
     words = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--people", "5", "--hours", "2,5"
-    advised = home.call("advise", "text", *words, "--set=size=1m").out
+    advised = home.call("advise", "text", "-v", *words, "--set=size=1m").out
     created = home.call(*shell_words(advised.rpartition("next: p2ptrain")[2]), "--yes")
     manifest = home.folder.manifest()
     assert (manifest.plan.people, manifest.plan.hours, manifest.strategy) == (5, 2.5, "diloco"), created.err

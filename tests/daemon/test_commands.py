@@ -97,7 +97,7 @@ def test_a_ban_closes_the_connection_and_survives_a_restart(pair: Pair) -> None:
 
 def test_unknown_peers_and_this_node_cannot_be_banned(pair: Pair) -> None:
     client = Client(pair.first.control)
-    with pytest.raises(ControlError, match="no member's id begins"):
+    with pytest.raises(ControlError, match="no member has the name or id"):
         client.peer(PeerCommand("zzz", ban=True))
     with pytest.raises(ControlError, match="that is this computer"):
         client.peer(PeerCommand(pair.first.now().peer, ban=True))

@@ -62,7 +62,8 @@ async def life(world: World) -> None:
     assert len(before) == 5
     for row in before.values():
         assert row["confirmed"]
-        assert [name for name, figure in row["total"].items() if figure <= 0] == ["checked", "checked_tokens"]
+        none = [name for name, figure in row["total"].items() if figure <= 0]
+        assert none == ["checked", "checked_tokens", "in_model", "in_model_tokens"]  # only `diloco` has them
 
     assert call(shy, "config", "set", "credit", "false").code == 0
     assert call(old, "credit", "transfer", peer_text(new.peer), file).code == 0

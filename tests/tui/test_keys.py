@@ -36,7 +36,7 @@ def title_row(shown: str) -> str:
 async def test_peers_are_sorted_reversed_and_filtered(pilot: Pilot[None]) -> None:
     assert "31 of 31, by state ▲" in title_row(await press(pilot, "2"))
     assert "by peer ▲" in title_row(await press(pilot, "s"))
-    shown = await press(pilot, "s", "r")
+    shown = await press(pilot, "s", "s", "r")
     assert "by loss ▼" in title_row(shown)
     assert "3 of 31" in title_row(await press(pilot, "slash", *"lynx", "enter"))
     assert pilot.app.focused is pilot.app.screen.query_one(PeerTable)

@@ -50,7 +50,7 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer, Verified
-from p2ptrain.protocol.types import PeerId, Seconds, clean, short
+from p2ptrain.protocol.types import PeerId, Seconds, clean, plural, short
 
 REDIAL_FIRST_S, REDIAL_MAX_S = 5.0, 600.0
 """Delays between attempts to find the swarm again after a long absence (guess)."""
@@ -292,7 +292,12 @@ class SwarmNetwork:
     def refusal_warning(self) -> str:
         """Why members refuse this node, or an empty string if none is known to."""
         now = wall_clock()
-        return clock_warning(now) if now < self.membership.begins else self.manager.removal
+        if now < self.membership.begins:
+            return clock_warning(now)
+        if self.manager.removal or self.transport.connected or not self.transport.refusers:
+            return self.manager.removal
+        who = plural(len(self.transport.refusers), "member")
+        return f"alone: {who} refused this computer, for a ban or for a certificate that has expired"
 
     def troubles(self) -> list[Finding]:
         """Return what keeps this node's work from other members, each with its remedy."""
@@ -387,6 +392,7 @@ class SwarmNetwork:
         return [one for one in self._seen_online.values() if not self.manager.revokes(one.peer)]
 
     def _on_connect(self, peer: PeerId) -> None:
+        self.transport.refusers.clear()
         self._rejects_all = False
         self.manager.on_connect(peer)
         self.nat.on_connect()

@@ -69,6 +69,15 @@ def open_session(
     )
 
 
+def is_refusal(error: BaseException) -> bool:
+    """Return whether a peer has answered, and has not let this node in."""
+    if isinstance(error, aiohttp.WSServerHandshakeError):
+        return error.status in (401, 403)
+    # In TLS 1.3, a rejected client sees a successful handshake followed by a disconnect.
+    hung_up = aiohttp.ServerDisconnectedError, aiohttp.ClientConnectionResetError, aiohttp.ClientOSError
+    return isinstance(error, hung_up) and not isinstance(error, aiohttp.ClientConnectorError)
+
+
 def explain(error: BaseException) -> str:
     """Describe a connection failure for the user."""
     match error:
@@ -86,14 +95,11 @@ def explain(error: BaseException) -> str:
             return "the program at that address does not speak p2ptrain"
         case TimeoutError() | aiohttp.ClientConnectorError(errno=None):
             return "no answer"
-        case aiohttp.WSServerHandshakeError(status=401 | 403):
+        case aiohttp.WSServerHandshakeError() if is_refusal(error):
             return f"the peer {TURNED_AWAY}"
         case aiohttp.WSServerHandshakeError(status=429):
             return "the peer reports too many connection attempts"
-        case (
-            aiohttp.ServerDisconnectedError() | aiohttp.ClientConnectionResetError() | aiohttp.ClientOSError()
-        ) if not isinstance(error, aiohttp.ClientConnectorError):
-            # In TLS 1.3, a rejected client sees a successful handshake followed by a disconnect.
+        case _ if is_refusal(error):
             return f"the peer hung up at once: a certificate expired, or it {TURNED_AWAY}"
         case aiohttp.ClientPayloadError():
             return "the connection was lost"
