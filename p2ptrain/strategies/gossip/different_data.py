@@ -170,4 +170,4 @@ def is_copy(meeting: Meeting) -> bool:
 
 def _is_new_beside(age: int, other: int) -> bool:
     """Return whether weights with `age` steps behind them have little to add to the others."""
-    return other > 4 * (age + DIFFERENT_APART)
+    return other > 4 * age + DIFFERENT_APART
