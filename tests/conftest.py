@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -29,6 +30,8 @@ os.environ.setdefault("P2PTRAIN_OFFLINE", "1")
 
 os.environ.setdefault("REAL_SSL_CERT_FILE", os.environ.get("SSL_CERT_FILE", ""))  # for tests that download
 os.environ["SSL_CERT_FILE"] = os.devnull  # aiohttp parses the system's roots twice in every process
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a background job; commands would inherit that
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 gc.set_threshold(200_000)  # the default wastes a quarter of the time that imports take
 
 HERE = Path(__file__).parent

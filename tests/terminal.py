@@ -20,9 +20,7 @@ class Terminal:
         self._keyboard, screen = os.openpty()
         termios.tcsetwinsize(screen, (40, columns))
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), screen)
-        # A shell's background job ignores SIGINT, and the command would inherit that from pytest.
-        launcher = ["env", "--default-signal=INT", "setsid", "--ctty"]
-        self.process = subprocess.Popen([*launcher, *map(str, command)], **streams, **options)
+        self.process = subprocess.Popen(["setsid", "--ctty", *map(str, command)], **streams, **options)
         os.close(screen)
         self._output, self._seen = b"", 0
         self._reader = Thread(target=self._read, daemon=True)

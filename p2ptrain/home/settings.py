@@ -5,13 +5,12 @@ Edits change one value in place and preserve the rest of the user's file, includ
 
 import os
 import re
+import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Union, get_args, get_origin
 
-import tomlkit
 from msgspec import Meta
-from tomlkit.exceptions import TOMLKitError
 
 from p2ptrain.control.api import Done, SetCommand, Setting, Settings
 from p2ptrain.home.config import (
@@ -57,7 +56,7 @@ def show(
     path: Path, overrides: Overrides = NO_OVERRIDES, environment: Mapping[str, str] = os.environ
 ) -> Settings:
     """Return each setting's value, origin and help. Raise ConfigError if any is invalid."""
-    config, written = load_config(path, environment), tomlkit.parse(read_file(path)).unwrap()
+    config, written = load_config(path, environment), tomllib.loads(read_file(path).decode())
 
     def explain(name: str) -> Setting:
         origin: Literal["default", "file", "environment", "flag"] = "default"
@@ -101,6 +100,9 @@ def write(path: Path, name: str, text: str | None) -> None:
 
 def _edited(path: Path, name: str, value: Any) -> bytes:
     """Return the file's contents with one value changed, or unchanged if its structure is invalid."""
+    import tomlkit  # it would cost an idle daemon a megabyte
+    from tomlkit.exceptions import TOMLKitError
+
     data = read_file(path)
     try:
         document = tomlkit.parse(data.decode() or HEAD)
@@ -127,6 +129,8 @@ def replace_file(path: Path, data: bytes) -> None:
 
 
 def in_toml(value: Any) -> str:
+    import tomlkit
+
     return str(tomlkit.item(plain(value)).as_string())
 
 

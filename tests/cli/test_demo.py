@@ -27,10 +27,9 @@ STEPS = 200
 """5 s with `slow_steps`. The demo kills a peer after the first checkpoint, at 2 s with `short_timers`."""
 
 PROGRAM = f"""
-import os, signal
+import os
 from p2ptrain.cli import main
 from p2ptrain.cli.commands import demo
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it in background jobs
 if server := os.environ.get("TEST_FORK_SERVER"):
     demo.BASELINE_ARGUMENTS = "-c", {LAUNCHER!r}, server, *demo.BASELINE_ARGUMENTS
 main.main()

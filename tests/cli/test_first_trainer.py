@@ -4,10 +4,12 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import psutil
 import pytest
 
+from p2ptrain.cli.common.starting.spare import Spare
 from tests.daemon.helpers import MARK, PATIENCE_S, until
 from tests.own_files import own_cache, write_story, write_table  # noqa: F401
 
@@ -15,15 +17,21 @@ BOTH = pytest.mark.parametrize("how", [(), ("-d",)], ids=["foreground", "backgro
 TINY = "--set=size=140k", "--set=context=32", "--set=batch_size=4", "--steps=6"
 
 
+@contextmanager
 def started(home, *words):
     command = [sys.executable, "-m", "p2ptrain", "--home", str(home.home), "start", *map(str, words)]
     marked = os.environ | {MARK: str(home.home)}
     with open(home.home.parent / "said.txt", "w") as file:  # Wine's desktop would keep a pipe open
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=file, env=marked)
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=file, env=marked)
+    with process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 def said_by(command, home):
-    command.wait()
+    command.wait(4 * PATIENCE_S)
     return (home.home.parent / "said.txt").read_text("utf-8")
 
 
@@ -52,14 +60,11 @@ def has_ended(process):
 def trained(home, *words):
     """Return the test loss of a whole run, and whether its drafter has trained it."""
     with started(home, *words) as command:
-        try:
-            drafter = drafter_of(command)
-            until(lambda: (home.home / "daemon.log").exists() and " tested" in home.log, "no result", 300)
-            status = home.call("status", "--json").json
-            home.call("stop")
-            command.wait(PATIENCE_S)
-        finally:
-            command.kill()
+        drafter = drafter_of(command)
+        until(lambda: (home.home / "daemon.log").exists() and " tested" in home.log, "no result", 300)
+        status = home.call("status", "--json").json
+        home.call("stop")
+        command.wait(PATIENCE_S)
     until(lambda: has_ended(drafter), "the drafter lives on")
     return status["node"]["test_loss"], f"{drafter.pid}" == f"{status['trainer_pid']}"
 
@@ -98,3 +103,10 @@ def test_an_interrupted_command_ends_the_drafting(home, tmp_path, how):
     assert (command.returncode, said.strip().splitlines()[-1]) == (130, "interrupted")
     assert has_ended(drafter)
     assert not list(home.home.glob("founding-*"))
+
+
+def test_a_drafter_that_is_killed_before_it_has_started_does_not_draft(home):
+    with Spare() as spare:
+        spare.kill()
+        outcome = spare.run(["--home", str(home.home), "swarm", "create", "--task=digits"])
+    assert (outcome.code != 0, outcome.said) == (True, "")

@@ -30,14 +30,11 @@ async def test_all_three_name_the_cause_and_the_remedy(home: Home, monkeypatch: 
         assert "`p2ptrain stop`" in " ".join(shown.split())
 
 
-def test_two_commits_of_one_version_differ_and_two_installations_do_not(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_two_commits_of_one_version_differ_and_two_installations_do_not(tmp_path: Path) -> None:
     def build_of(name: str, source: str) -> str:
         (tmp_path / name / "daemon" / "__pycache__").mkdir(parents=True)
         (tmp_path / name / "daemon" / "__pycache__" / f"{name}.pyc").touch()
         (tmp_path / name / "daemon" / "daemon.py").write_text(source)
-        monkeypatch.setattr(build, "PACKAGE", tmp_path / name)
-        return build.build.__wrapped__()
+        return build.build(tmp_path / name)
 
     assert build_of("first", "old") == build_of("second", "old") != build_of("third", "newer")

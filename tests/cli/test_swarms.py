@@ -82,7 +82,8 @@ def test_publishing_again_keeps_the_link_and_the_other_options(founder: Home) ->
 
 
 def test_scripts_get_the_word_and_people_a_message_that_follows_the_readme(founder: Home) -> None:
-    word = founder.call("invite").out
+    assert founder.call("invite").out == f"{publish(founder)['link']}\n"
+    word = founder.call("invite", "--uses=5").out
     assert word == decode_invite(word).encode() + "\n"
     message = founder.call("invite", "--message").out
     assert read_invitation(message).pages == (PAGE,)
@@ -115,7 +116,7 @@ def test_the_message_says_what_a_stranger_needs(home, monkeypatch, settings, pre
 
 def test_unpublishing_revokes_all_public_invites_and_no_private_one(founder: Home) -> None:
     founder.invite("--public")
-    founder.invite()
+    founder.invite("--uses=5")
     assert founder.folder.swarm_state().succession is not None
     assert founder.call("unpublish", "--yes").code == 0
     invites = founder.call("invite", "list", "--json").json["invites"]

@@ -23,7 +23,6 @@ from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import SHARED, Manifest, read_settings
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, Seconds
-from p2ptrain.strategies.pipeline import protocol as pipeline
 from p2ptrain.trainer import source_files
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.statements import Statement
@@ -471,6 +470,8 @@ def local_settings(config: Config) -> dict[str, Any]:
 def _split(manifest: Manifest) -> int:
     if manifest.strategy != "pipeline":
         return 0
+    from p2ptrain.strategies import pipeline
+
     settings = read_settings(pipeline.Config, manifest.strategy_config, "the strategy `pipeline`")
     return settings.micro if settings.split else 0
 

@@ -30,6 +30,7 @@ class Spare:
     def __init__(self) -> None:
         self.runner = asyncio.Runner()
         self._process: asyncio.subprocess.Process | None = None
+        self._is_killed = False
 
     def __enter__(self) -> Self:
         return self
@@ -47,6 +48,8 @@ class Spare:
 
     async def _run(self, words: list[str]) -> Outcome:
         process = self._process = await start_trainer("-m", "p2ptrain.cli.common.starting.first_trainer")
+        if self._is_killed:
+            kill(process)
         assert process.stdin is not None
         assert process.stderr is not None
         process.stdin.write(line_of(words))
@@ -62,10 +65,11 @@ class Spare:
         return process
 
     def kill(self) -> None:
-        """Any thread may call this."""
+        """Any thread may call this, also while the process is still being started."""
+        self._is_killed = True
         kill(self._process)
 
     def dismiss(self) -> None:
-        self.kill()
+        kill(self._process)
         if (process := self.take()) is not None:
             self.runner.run(process.communicate())
