@@ -51,6 +51,7 @@ def test_no_minority_takes_or_gives_standing(seed):
         for trusted in (run.until(0.005).server, run.members[FOUNDER]):
             engine_of(trusted).member.standings._admit(host.peer, has_standing=True)
     run.until(LIES_FROM)
+    run.world.run_until(lambda: engine_of(run.server).record is not None, run.world.now + 30)  # a new leader
     assert not engine_of(run.server).record.unproven, f"seed {seed}"
     liars = rng.sample(early, rng.randint(1, (visitors - 1) // 2))
     honest = [host for host in early if host not in liars]
