@@ -157,7 +157,7 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     )
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
     facts += [f"{human_seconds(total.online_s)} online"] if total.online_s else []
-    return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")
+    return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else "; not yet confirmed")
 
 
 def is_witnessed(figures: Figures) -> bool:

@@ -110,7 +110,7 @@ def situation(status: Status, now: float) -> Notice:
     if status.asking:
         return Notice("a computer on the local network wants to join", "admit")
     if node.download:
-        return Notice(f"shared weights {history.download(status)}")
+        return Notice(f"the swarm's model {history.download(status)}")
     if status.is_stalled:
         return Notice("") if node.gpu_fault else Notice(node.reason, "doctor")  # a warning has the fault
     if node.state == "finished":

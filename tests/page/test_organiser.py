@@ -123,7 +123,8 @@ def test_the_screens_of_a_slow_run_that_a_stranger_carries(homes, server, browse
         command = [sys.executable, "-m", "p2ptrain", "--home", founder.home, *words]
         started = subprocess.run(command, capture_output=True, text=True, check=False)
     assert started.returncode == 0, started.stderr
-    assert len(started.stderr.splitlines()) <= 20, started.stderr
+    lasting = [line for line in started.stderr.splitlines() if " … " not in line]  # a terminal wipes the rest
+    assert len(lasting) <= 20, started.stderr
     assert "on RTX 4060" in started.stdout
     page = re.search(r"http://\S+", started.stdout.rpartition("To watch")[2])[0]
 

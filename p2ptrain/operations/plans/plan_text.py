@@ -199,7 +199,7 @@ def _group_rows(manifest: Manifest) -> _Rows:
     relays = f"if routers make it relay for everybody, it sends {sent} and receives {received}"
     rows = [("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day")]
     if plan.people > 1:
-        rows += [("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)]
+        rows += [("", f"their days begin within {group.apart:g} h (--apart)"), ("gain", gain)]
     rows.append(("each member", f"{sends}; receives {human_bytes(group.received)}, with its downloads"))
     if costs.founders_bytes > 0:
         rows.append(("", f"you also send the data once: {human_bytes(costs.founders_bytes)}"))

@@ -192,4 +192,4 @@ class Result:
         if self._own.keep.is_writing:
             return []
         self.phase = Phase.FINISHED
-        return [Finish(f"all steps done; the result is the shared weights{self._own.setbacks_note}")]
+        return [Finish(f"all steps done; the result is the swarm's model{self._own.setbacks_note}")]

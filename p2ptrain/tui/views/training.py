@@ -171,7 +171,7 @@ def _shared(model: ViewModel) -> str:
     others |= {one.peer: roster.name_of(one) for one in roster.members(status)[1:] if one.samples}
     names = sorted(others.values())
     if not names:  # their reports may be yet to come
-        return "the swarm's shared weights" if status.node.peers else ""
+        return "the swarm's model" if status.node.peers else ""
     if len(names) > PARTNERS_SHOWN:
         return f"trained together with {len(names)} members"
     return f"trained together with {', '.join(names)}"

@@ -43,10 +43,8 @@ class Choice:
         name = self.folder.manifest().name
         if self.is_new:
             folder = adopt(home, self.folder)
-            if brevity.is_on():
-                warn(f"created the swarm `{name}`")
-            else:
-                warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
+            warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
+            if not brevity.is_on():
                 warn(HOW_TO_MEET)
             return folder
         if self.path:

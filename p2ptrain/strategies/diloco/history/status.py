@@ -67,7 +67,7 @@ FAILS = (
 OTHERS_FAIL = "spot checks find no training in the updates of {}, which are left out of the model"
 NAMED_MAX = 3
 KEEPS_LITTLE = "only {} % of this computer's work reaches the model, because {}; {}"
-STALLED = "no work is reaching the shared weights; run `p2ptrain doctor` here and on the server"
+STALLED = "no work is reaching the swarm's model; run `p2ptrain doctor` here and on the server"
 TOO_LARGE = "the model is too large to keep here; the founder can raise `p2ptrain swarm succession --keep`"
 
 
@@ -78,7 +78,7 @@ def activity(following: Following) -> str:
     if member.ctx.board.owes:
         return "handing over its work"
     if download := following.download:
-        return "downloading the shared weights" if download.is_downloading else "testing the shared weights"
+        return "downloading the swarm's model" if download.is_downloading else "testing the swarm's model"
     if member.health is Health.PROBATION:
         return "training apart until its loss is steady"
     if following.turned_away is not None and not member.ctx.paused:
