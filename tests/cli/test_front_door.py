@@ -134,5 +134,5 @@ def test_a_hidden_swarm_is_not_offered_and_is_joined_by_a_pasted_message(founder
 def test_a_program_is_asked_nothing_and_announces_nothing(founder, start, rest):
     terminal = start(founder, f"-d {rest}")
     terminal.expect("`p2ptrain swarm visible` on one, `p2ptrain join` on the other")
-    terminal.expect("runs in the background")
+    terminal.expect("started, pid")
     assert not founder.folder.visible
