@@ -86,7 +86,7 @@ async def life(world: World) -> None:
     assert set(before) - set(after) == {peer_text(new.peer), peer_text(shy.peer)}
     assert after[peer_text(old.peer)]["name"] == new.name
     assert all(row["total"]["training_s"] >= before[key]["total"]["training_s"] for key, row in after.items())
-    assert "(you)" in call(new, "credit", "--week", "--card", "none").out
+    assert "), you" in call(new, "credit", "--week", "--card", "none").out
     assert call(new, "credit", "badge").out.startswith("<svg")
     assert "credit is off" in call(shy, "credit", "badge").err
     for computer in world.up:

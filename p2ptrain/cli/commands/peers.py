@@ -72,7 +72,7 @@ def _rows(status: Status, verbose: bool) -> list[dict[str, str]]:
         row = {
             "": "●" if peer and peer.connected else "✖",
             "MEMBER": label(names.get(id_[:8]), id_),
-            "STATE": display_roster.described(member) if id_ in members else "—",
+            "STATE": _state(members.get(id_), peer),
             "DEVICE": member.device or "—",
             f"{display_roster.unit(tokens).upper()}/S": display_roster.speed(member, tokens),
             "WORK KEPT": ": ".join(filter(None, kept)),
@@ -82,6 +82,12 @@ def _rows(status: Status, verbose: bool) -> list[dict[str, str]]:
             row |= {"VERSION": member.version} | _connection(peer, link, names, progress_of(status).is_text)
         rows.append(row | {"ERROR": peer.trouble if peer else ""})
     return rows
+
+
+def _state(member: Member | None, peer: PeerView | None) -> str:
+    if peer and peer.connected and not (member and member.is_online):  # the roster is a moment behind
+        return "connected" if peer.trains else "server"
+    return display_roster.described(member) if member else "—"
 
 
 def _connection(

@@ -81,11 +81,11 @@ def wait_for_daemon(home: Home, process: subprocess.Popen[bytes]) -> None:
         raise click.exceptions.Exit(process.returncode)
     if status is None:
         raise P2PTrainError("the daemon did not respond in time", f"see {output}")
-    detail(f"started, pid {status.pid}, in the swarm `{status.swarm.name}` (task: {status.swarm.task})")
+    say(f"started, pid {status.pid}, in the swarm `{status.swarm.name}` (task: {status.swarm.task})")
     if shutil.disk_usage(home.path).free < DISK_FREE_MIN:
         warn(f"the disk holding {home.path} is nearly full: training will wait until you free some space")
     if brevity.is_on():
-        say(f"`{status.swarm.name}` runs in the background, until `p2ptrain stop`; watch with `p2ptrain top`")
+        say("it runs in the background, until `p2ptrain stop`; watch with `p2ptrain top`")
     detail("check progress with `p2ptrain status`; stop with `p2ptrain stop`")
 
 
