@@ -33,13 +33,14 @@ def _source(cfg: Config, index: ShardIndex, split: str) -> Source:
     reader = replace(reader, fine_tunes=bool(cfg.answer_tokens))
     withheld = {one for text in held_out(index) for one in text.split(END)}
     copies = holding.sieve(held_out(index)) if cfg.answer_tokens else _sieve(cfg.shards)
+    turns = holding.held_turns(held_out(index))
 
     def read(shard: int) -> bytes:
         records = HubRecords(hub, partial(supply.read, source=hub), reader, withheld)
         text = records.text(shard)
         for entry in (one for one in records.contents.account.entries.values() if one.is_left_out):
             notify(f"shard {shard}: {entry}")
-        return holding.without(text, withheld, copies)
+        return holding.without(text, withheld, copies, turns)
 
     return Source(index, _decoder(cfg, index), read)
 

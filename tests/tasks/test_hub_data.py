@@ -11,6 +11,7 @@ import pytest
 from pyarrow import parquet
 
 from p2ptrain.data.base_model import _snapshot
+from p2ptrain.data.reader import survey
 from p2ptrain.data.records.collection import Reader
 from p2ptrain.data.records.hub_text import HubRecords
 from p2ptrain.data.storage import supply
@@ -25,6 +26,7 @@ from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from tests.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
 from tests.stand_in_hub import etag, running_hub  # noqa: F401
+from tests.tasks.crawls import Language
 from tests.tasks.hub_swarms import (
     found,
     small_shards,  # noqa: F401
@@ -109,6 +111,58 @@ def test_conversations_on_the_hub_are_whole_examples_and_held_out_with_their_cop
     whole = {"".join(f"{at['role']}\n{at['content']}\n" for at in one["messages"]) for one in talks(500)}
     assert load_index(cfg.shards).hub is not None
     assert len((train | validation | test) & whole) == len(train) + len(validation) + len(test) > 480
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_no_held_out_turn_on_the_hub_is_trained_under_another_system_prompt(hub, repository, tmp_path):
+    say = Language(0)
+    turns = [(say.sentence(6, 8), say.sentence(6, 8)) for _ in range(300)]
+    chats = [
+        {"messages": [{"role": "system", "content": system}, *talk(*one)]} for system in "ab" for one in turns
+    ]
+    write_records(repository / "train.jsonl", chats)
+    cfg = found(hub.add("us/talks", repository), model=save_model(tmp_path / "m", template=CHATML))
+    train, *held = (
+        {
+            tokenizer("gpt2").decode(one["input_ids"].tolist()).partition("user")[2]
+            for one in text.data(cfg, split)
+        }
+        for split in ("train", "validation", "test")
+    )
+    assert load_index(cfg.shards).hub is not None
+    assert not train & (held[0] | held[1])
+    assert len(train) > 200
+
+
+@pytest.mark.parametrize("kind", ["jsonl", "parquet"])
+def test_messages_on_the_hub_are_a_chat(hub, repository, kind):
+    say = Language(0)
+    rows = [
+        {"author": "Ana" if at % 2 else "Ben", "content": say.sentence() if at % 3 else "yes"}
+        | {"embedding": [say.rng.random() for _ in range(20)]}
+        for at in range(3000)
+    ]
+    if kind == "jsonl":
+        write_records(repository / "train.jsonl", rows)
+    else:
+        parquet.write_table(pyarrow.Table.from_pylist(rows), repository / "train.parquet", row_group_size=100)
+    cfg = found(hub.add("us/chat", repository))
+    assert "\n".join(documents(cfg)).splitlines() == [f"{one['author']}: {one['content']}" for one in rows]
+    assert load_index(cfg.shards).hub.columns == (("author", "content") if kind == "parquet" else ())
+
+
+def test_the_plan_counts_repeated_lines_on_the_hub_once(hub, repository):
+    say = Language(0)
+    lines = [say.sentence() for _ in range(6000)]
+    for name, count in ("repeated", 100), ("distinct", 6000):
+        texts = [
+            "\n".join(say.rng.sample(lines[:count], 5) if count == 100 else lines[at : at + 5])
+            for at in range(0, 6000, 5)
+        ]
+        write_lines(repository / "a.jsonl", texts)
+        surveyed = survey(found(hub.add(f"us/{name}", repository)))
+        assert surveyed.hub_bytes == pytest.approx(sum(map(len, texts)), rel=0.1)
+        assert surveyed.text_bytes / surveyed.hub_bytes == pytest.approx(count / 6000, abs=0.03)
 
 
 @pytest.mark.parametrize(

@@ -240,13 +240,15 @@ def test_records_stay_and_new_ones_are_held_out_too(tmp_path, remembers):
     assert 10 < sum(last.get(str(one)) == "test" for one in range(-400, 0)) < 30
 
 
-def test_conversations_stay(tmp_path, remembers):
+@pytest.mark.parametrize("edition", [4, 5], ids=["by position", "by lot"])
+def test_conversations_stay(tmp_path, remembers, edition):
     def write(numbers):
         return write_records(
             tmp_path / "a.jsonl", [{"messages": talk("Who?", lines([one]))} for one in numbers]
         )
 
-    member = Member(tmp_path, text, write(range(100)), model=save_model(tmp_path / "m", template=CHATML))
+    model = save_model(tmp_path / "m", template=CHATML)
+    member = Member(tmp_path, text, write(range(100)), model=model, reader=edition)
 
     def read():
         found = {split: member.data(split) for split in SPLITS}
@@ -257,7 +259,9 @@ def test_conversations_stay(tmp_path, remembers):
         }
 
     changes = [lambda: write(range(-60, 100)), lambda: write(Random(0).sample(range(-60, 100), 140))]
-    stay_through(member, read, changes, remembers)
+    if edition == 5 and not remembers:  # a lot needs no ledger
+        changes = [lambda change=change: (change(), member.forget()) for change in changes]
+    stay_through(member, read, changes, remembers or edition == 5)
 
 
 @pytest.mark.parametrize("every", [7, 10_000], ids=["many details", "one detail"])

@@ -97,6 +97,11 @@ class Reader:
     def format(self) -> formats.Format:
         return formats.Format(self.field, self.fields)
 
+    @property
+    def has_rows(self) -> bool:
+        """Whether records with a sender and a text are a chat."""
+        return not (self.is_earlier or self.format.names_fields)
+
     def record(self, raw: Any, place: str, account: ReadingReport) -> Record:
         """See `Format.record`. What it returns is shallow enough for any recursion."""
         with suppress(RecursionError):
@@ -349,7 +354,7 @@ class _Writer:
         reader = self._reader
         count = unknown = 0
         problem = ""
-        has_rows = not (reader.is_earlier or reader.format.names_fields)
+        has_rows = reader.has_rows
         wanted = {
             *reader.format.wanted,
             *(messengers.ROW_TEXTS if has_rows and suffix_of(file) in (*CSV, *WORKBOOKS) else ()),

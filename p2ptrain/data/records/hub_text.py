@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from p2ptrain.data.loaders.files import UnusableFileError
+from p2ptrain.data.records import messengers
 from p2ptrain.data.records.cache import encoded
 from p2ptrain.data.records.collection import Contents, Reader
 from p2ptrain.data.records.formats import HINT
-from p2ptrain.data.records.kinds import END, BadRecordError
+from p2ptrain.data.records.kinds import END, BadRecordError, Found
 from p2ptrain.data.records.record_files import without_padding
 from p2ptrain.data.sources import limits, splits
 from p2ptrain.data.storage.index import SHARD_BYTES_MAX, HubFile, HubRange, HubSet
@@ -101,6 +102,8 @@ class HubRecords:
         group = footer.row_group(0)
         names = dict.fromkeys(one.path_in_schema.partition(".")[0] for one in chunks_of(group, ()).values())
         used = self._reader.format.used(names)
+        if self._reader.has_rows and (of_messages := messengers.row_fields(names)):
+            used = tuple(one for one in names if one in used or one in of_messages)
         sizes = [
             sum(one.total_compressed_size for one in chunks_of(group, some).values()) for some in (used, ())
         ]
@@ -111,7 +114,9 @@ class HubRecords:
 
     def _pieces(self, number: int, file: HubFile, part: int) -> Iterator[bytes]:
         if file.path.lower().endswith(PARQUET):
-            return self._stored(self._rows(number, file, part))
+            return self._stored(
+                (place, without_padding(row)) for place, row in self._rows(number, file, part)
+            )
         start, stop = (file.size_bytes * at // file.shards for at in (part, part + 1))
         text = self._lines(number, file, start, stop).decode("utf-8-sig")
         if file.path.lower().endswith(PLAIN):
@@ -125,9 +130,9 @@ class HubRecords:
         reason = ""
         used = 0
         seen = set[int]()
-        for place, raw in records:
+        found: Iterator[Found] = ((place, raw, None) for place, raw in records)
+        for _, raw, _ in messengers.in_rows(found, account) if self._reader.has_rows else found:
             try:
-                raw = without_padding(raw) if place.startswith("a row") else raw
                 record = self._reader.record(raw, "", account)
                 if (stored := self._reader.stored(record)) in self._withheld:
                     raise BadRecordError("the held-out data has the same")

@@ -45,6 +45,8 @@ ROW_TIMES = ("timestampms", "ts", "timestamp", "datetime", "date", "createdat")
 ROW_CHATS = ("conversationid", "dialogueid", "chatid", "channelid", "channel", "chat", "room")
 """The fields of a record that is a message, by `column_key`. Of each kind, the first that it has is used."""
 
+NO_ROW = frozenset(("title", *ANSWERS))
+
 JUDGED_ROWS, MESSAGE_CHARS, SENDERS_FEW = 1000, 300, 10
 """Articles and quotations have authors too. Messages are short as a rule, and their senders recur (guess)."""
 
@@ -157,6 +159,15 @@ def in_rows(records: Iterator[Found], account: ReadingReport) -> Iterator[Found]
         yield from chain(first, records)
 
 
+def row_fields(names: Collection[str]) -> list[str]:
+    """Return the fields by which `in_rows` judges and reads records; none if they cannot be messages."""
+    keys = set(map(_key, names))
+    if keys.isdisjoint(ROW_SENDERS) or keys.isdisjoint(ROW_TEXTS) or keys & NO_ROW:
+        return []
+    used = *ROW_SENDERS, *ROW_TEXTS, *ROW_TIMES, *ROW_CHATS, "userprofile", "subtype"
+    return [one for one in names if _key(one) in used]
+
+
 def _are_of_a_chat(said: list[Message]) -> bool:
     if not 0 < len({one.sender for one in said} - {UNKNOWN}) <= max(SENDERS_FEW, len(said) / 2):
         return False
@@ -176,10 +187,7 @@ def _chats_of(rows: Iterator[tuple[str, Message]]) -> Iterator[Chat]:
 def _row(raw: Any) -> tuple[str, Message]:
     """Return the chat that a record belongs to, and its message. That has no sender if the record is none."""
     fields = {_key(str(name)[:200]): one for name, one in raw.items()} if isinstance(raw, dict) else {}
-    is_other = any(isinstance(fields.get(one), list) for one in MESSAGES) or fields.keys() & {
-        "title",
-        *ANSWERS,
-    }
+    is_other = any(isinstance(fields.get(one), list) for one in MESSAGES) or fields.keys() & NO_ROW
     if is_other or fields.keys().isdisjoint(ROW_SENDERS) or fields.keys().isdisjoint(ROW_TEXTS):
         return "", Message()
     sender, text, time, chat = (

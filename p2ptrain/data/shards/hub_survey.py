@@ -18,8 +18,10 @@ from p2ptrain.data.sources.reading_report import detail
 from p2ptrain.data.storage import supply
 from p2ptrain.data.storage.hub import read_range, subset_of
 from p2ptrain.data.storage.index import SHARDS_MAX, SOURCES_MAX, Blob, HubFile, HubSet
+from p2ptrain.data.tokens import repeats
 from p2ptrain.data.tokens.corpus import Corpus
 from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.limits import MIB
 from p2ptrain.system import durable, full_disk
 from p2ptrain.trainer import swarm_files
 
@@ -103,12 +105,13 @@ class _Sampler:
         own = [replace(one, columns=columns) for one in own]
         held = self._draw_from(own) if own else holding.draw(texts)
         drawn = {one for text in held for one in text.split(END)}
-        copies = holding.sieve(held)
-        texts = [holding.without(text, drawn, copies) for text in texts]
+        distinct = text_bytes if self._reader.fine_tunes and contents.form else _distinct(texts, text_bytes)
+        copies, turns = holding.sieve(held), holding.held_turns(held)
+        texts = [holding.without(text, drawn, copies, turns) for text in texts]
         withheld = tuple(shard for shard, text in zip(opening, texts, strict=True) if not text)
         opening = tuple(one for one in opening if one not in withheld)
         hub = replace(hub, withheld=withheld, opening=opening, pinned=self._pinned)
-        return Survey(as_corpus(texts), text_bytes, hub, held, contents.form, records)
+        return Survey(as_corpus(texts), distinct, hub, held, contents.form, records, hub_bytes=text_bytes)
 
     def _draw_from(self, own: list[HubSet]) -> tuple[bytes, ...]:
         """Use the data set's own validation and test files, or one of the two for both."""
@@ -137,6 +140,12 @@ class _Sampler:
             return content
 
         return HubRecords(hub, read, self._reader)
+
+
+def _distinct(texts: list[bytes], text_bytes: int) -> int:
+    """Estimate from some shards how much text a data set has without its repeats."""
+    each = repeats.CHUNKS_MAX * MIB // len(texts)
+    return repeats.in_sample((one[:each] for one in texts), text_bytes).distinct_bytes
 
 
 def _spread(hub: HubSet, least: int) -> tuple[int, ...]:

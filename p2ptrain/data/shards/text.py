@@ -98,7 +98,7 @@ class Survey:
 
     sample: all the text, or some shards of a hub data set.
     text_bytes: the size of all the text, without its repeats; an estimate for a hub data set.
-    hub: the data set, if members read it from the hub.
+    hub, hub_bytes: the data set, if members read it from the hub, and the size of its text with the repeats.
     held_out: the validation and test text of data that is shared.
     form, records: see `Contents.form`, and about how many records have that form.
     parts: the sources, if there are several.
@@ -111,6 +111,7 @@ class Survey:
     form: str = ""
     records: int = 0
     parts: tuple[Part, ...] = ()
+    hub_bytes: int = 0
 
     @property
     def sources(self) -> tuple[Part, ...]:
@@ -157,7 +158,7 @@ def build_index(
 
     if survey.hub is not None:
         return hub_index(
-            survey, survey.text_bytes / example_bytes, *map(pack, survey.held_out, held_examples, strict=True)
+            survey, survey.hub_bytes / example_bytes, *map(pack, survey.held_out, held_examples, strict=True)
         )
     corpus = survey.sample
     with corpus.file.open("rb") as stream, StderrProgress("cutting the text", corpus.size) as progress:

@@ -158,7 +158,7 @@ def _write_splits(collection: Collection) -> ReadingReport:
             write(splits.TRAIN)
             remembering.doubt(collection, COPIED)
         elif sieve.cut_bytes > drawing.HELD_SHARE * before:  # any text has a few sentences twice
-            account.leave_out("byte", "the held-out text has the same", count=sieve.cut_bytes)
+            account.leave_out("byte", drawing.HAS_THE_SAME, count=sieve.cut_bytes)
     return account
 
 

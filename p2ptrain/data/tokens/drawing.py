@@ -24,6 +24,8 @@ HELD_SHARE = 0.05
 HELD_BYTES_MAX = 2 * MIB
 """For validation, and again for testing."""
 
+HAS_THE_SAME = "the held-out text has the same"
+
 LUCK_MIN = 1 / 3
 """If the lots give a split under this part of its share, it also gets the nearest ones."""
 
@@ -96,7 +98,7 @@ def draw(collection: Collection, rows: Any, is_copy: Any, distinct_bytes: int, a
             found[(found < split) & splits.are_among(keys, np.sort(keys[found == split]))] = LEFT_OUT
         # Where lines repeat, a held-out one takes its copies along.
         share = min(share, 2 * HELD_SHARE * distinct_bytes / sizes.sum())
-        _draw_lots(found, collection.lots(keys, records), sizes, drawn_splits(given), share)
+        draw_lots(found, collection.lots(keys, records), sizes, drawn_splits(given), share)
     if collection.reader.is_earlier or not all(one in found for one in (TRAIN, VALIDATION, TEST)):
         found[is_kept] = splits.assign(keys[is_kept], given[is_kept], share)[0]
     leaked = np.unique(records[is_kept & (found == LEFT_OUT) & (given == TRAIN)])
@@ -104,7 +106,8 @@ def draw(collection: Collection, rows: Any, is_copy: Any, distinct_bytes: int, a
     return found
 
 
-def _draw_lots(found: Any, lots: Any, sizes: Any, drawn: list[int], share: float) -> None:
+def draw_lots(found: Any, lots: Any, sizes: Any, drawn: list[int], share: float) -> None:
+    """Move a `share` of the training data in `found` to each `drawn` split, and thin out the user's own."""
     for split, first in (VALIDATION, 0), (TEST, 1 << 63):
         some = np.flatnonzero(found == (TRAIN if split in drawn else split))
         if not len(some):

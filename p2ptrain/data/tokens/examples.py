@@ -24,9 +24,9 @@ from p2ptrain.data.records.plain import as_document
 from p2ptrain.data.sources import copies, dividing, splits
 from p2ptrain.data.sources.ledger import NEW, Ledger
 from p2ptrain.data.sources.reading_report import ReadingReport, detail
-from p2ptrain.data.tokens import shingles
+from p2ptrain.data.tokens import shingles, turns
 from p2ptrain.data.tokens.corpus import BLOCK_BYTES_MAX
-from p2ptrain.data.tokens.drawing import HELD_SHARE, passages
+from p2ptrain.data.tokens.drawing import HAS_THE_SAME, HELD_SHARE, draw_lots, passages
 from p2ptrain.data.tokens.template import ChatEncoder, Note
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.scorecard import LEARNT
@@ -160,6 +160,10 @@ class Examples:
         self.caveats: tuple[str, ...] = ()
         self.late = 0
         self.is_memorised = memorises and self._is_small(index)
+        own_turns = None
+        if len(index) and not collection.reader.is_earlier:
+            own_turns = turns.Turns(_turns(collection, self._file, records), index[:, 4], share)
+            found = _by_lot(found, given, own_turns.lots(), share)
         ledger = Ledger.of_swarm("examples") if collection.is_remembered and len(index) else None
         if self.is_memorised:
             found = np.where(np.isin(found, dividing.drawn_splits(given)), splits.TRAIN, found)
@@ -174,6 +178,8 @@ class Examples:
                 "record", splits.DOUBTFUL, *collection.places(doubtful), count=len(doubtful)
             )
             found, self.caveats = division.splits, division.caveats
+        if own_turns:
+            found = self._without_copies(found, own_turns, collection, records)
         self.account.leave_out("record", splits.LEAKED, *collection.places(leaked), count=len(leaked))
         self.account.note(
             "record", splits.REPEATED, *collection.places(records[repeated]), count=len(repeated)
@@ -184,6 +190,13 @@ class Examples:
         if not all(map(len, self.spans.values())):
             problem = f"{len(index)} records are usable, too few to train, validate and test"
             raise ConfigError(problem, "; ".join(self.account.lines()[:3]) or "add some")
+
+    def _without_copies(
+        self, found: Any, own_turns: turns.Turns, collection: Collection, records: Any
+    ) -> Any:
+        copied = own_turns.copies(found)
+        self.account.leave_out("record", HAS_THE_SAME, *collection.places(records[copied]), count=len(copied))
+        return np.where(np.isin(np.arange(len(found)), copied), splits.LEFT_OUT, found)
 
     def _is_small(self, index: Any) -> bool:
         if not len(splits.SPLITS) <= len(index) <= SMALL_ANSWER_TOKENS:
@@ -257,6 +270,31 @@ class ExampleSet(Dataset[Example]):
 
     def plain(self, index: int) -> Example:
         return example_of(self.examples.tokens(self.spans[index]), self.answer_tokens)
+
+
+def _by_lot(by_position: Any, given: Any, lots: Any, share: float) -> Any:
+    """Draw the held-out examples by their content, unless that leaves a split empty."""
+    found = np.where(by_position == splits.LEFT_OUT, splits.LEFT_OUT, given)
+    draw_lots(found, lots, np.ones(len(found)), dividing.drawn_splits(given), share)
+    return found if all(one in found for one in range(len(splits.SPLITS))) else by_position
+
+
+def _turns(collection: Collection, file: Path, records: Any) -> Any:
+    """Return the `pairs` for `Turns`, reading them once. `records` has that of each example."""
+    mark = file.with_suffix(f".{splits.key_of(records.tobytes()):x}.turns")
+    with FileLock(collection.folder.parent / "lock"):
+        if (stored := caches.load(mark)) is None:
+            pairs, edges = array("q"), np.append(0, collection.index()[:, 0]).tolist()
+            with collection.file.open("rb") as stream:
+                pieces = (
+                    piece
+                    for at in np.unique(records).tolist()
+                    for piece in _pieces(stream, edges[at + 1] - stream.seek(edges[at]))
+                )
+                for example, piece in enumerate(pieces):
+                    pairs.extend(one for key in turns.keys_of(from_bytes(piece)) for one in (example, key))
+            caches.store(mark, stored := pairs.tobytes())
+    return np.frombuffer(stored, np.int64).reshape(-1, 2)
 
 
 def _follow_rules(ledger: Ledger, index: Any, index_as_written: Callable[[], Any]) -> None:
