@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from p2ptrain.daemon.page.content import _chart
 from p2ptrain.daemon.page.summary import (
     CURVE_POINTS_MAX,
     WITNESSES_MAX,
@@ -18,6 +19,7 @@ from p2ptrain.daemon.page.summary import (
     sign_summary,
 )
 from p2ptrain.daemon.page.summary_writer import may_sample
+from p2ptrain.display.formatting import number
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
@@ -127,3 +129,8 @@ def test_latecomers_do_not_outvote_the_only_witness_of_the_start() -> None:
 def test_private_data_needs_consent(task: str, data: str, allowed: list[bool]) -> None:
     manifest = Manifest(name="x", task=task, task_config={"schema": "blob:0", "data": data} if data else {})
     assert [may_sample(manifest, consents=consents) for consents in (False, True)] == allowed
+
+
+def test_a_chart_rounds_its_last_loss_as_the_score_is_rounded() -> None:
+    for loss in (0.634746, 0.634754, 0.123449, 0.123451):
+        assert f">{number(loss)}<" in _chart([CurvePoint(NOW, 5.0), CurvePoint(NOW + 60, loss)], "loss", True)

@@ -274,7 +274,8 @@ def _chart(curve: Sequence[CurvePoint], metric: str, is_labelled: bool) -> Marku
     known = [(one.time - curve[0].time, getattr(one, metric)) for one in curve]
     # Rounded, since an axis cannot be divided between values that are almost equal.
     points = [(at, float(f"{round(value, 9):.5g}")) for at, value in known if value is not None]
-    first, last = points[0][1], points[-1][1]
+    values = [value for _, value in known if value is not None]
+    first, last = values[0], values[-1]  # rounded twice, a label would differ from the score above it
     limit = (3 * abs(first) or 1.0) if metric == "loss" else math.inf
     points = [(at, min(value, limit)) for at, value in points]
     write, y, style = (
