@@ -1,23 +1,39 @@
 """A server for tests to pair with."""
 
+import itertools
+import os
+import socket
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
 from p2ptrain.cli.common.starting.pair_server import is_waiting
 from p2ptrain.home.home import Home as HomeFolder
-from p2ptrain.home.swarms import free_port
+from p2ptrain.home.swarms import PORT_FIRST
 from tests.daemon.helpers import Home, fork, until
+
+WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+PORTS_EACH = 250
+_turns = itertools.count(os.getpid())
+
+
+def own_port() -> int:
+    """Return a free port above those that daemons draw. No other worker takes it before the server starts."""
+    for turn in itertools.islice(_turns, PORTS_EACH):
+        port = PORT_FIRST + 2**14 + WORKER % 16 * PORTS_EACH + turn % PORTS_EACH
+        with suppress(OSError), socket.socket() as probe:
+            probe.bind(("", port))
+            return port
+    raise AssertionError("all of this worker's ports are taken")
 
 
 class Server(Home):
     """A home with two free ports, since other tests may use the usual ones."""
 
     def prepare(self) -> Server:
-        self.port, self.page_port = free_port(), free_port()
-        while self.page_port == self.port:
-            self.page_port = free_port()
+        self.port, self.page_port = own_port(), own_port()
         self.place = f"127.0.0.1:{self.port}"
         self.ports = "--port", str(self.port), "--page-port", str(self.page_port)
         return self
