@@ -5,12 +5,11 @@ Edits change one value in place and preserve the rest of the user's file, includ
 
 import os
 import re
-import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Union, get_args, get_origin
 
-from msgspec import Meta
+from msgspec import Meta, toml
 
 from p2ptrain.control.api import Done, SetCommand, Setting, Settings
 from p2ptrain.home.config import (
@@ -56,7 +55,7 @@ def show(
     path: Path, overrides: Overrides = NO_OVERRIDES, environment: Mapping[str, str] = os.environ
 ) -> Settings:
     """Return each setting's value, origin and help. Raise ConfigError if any is invalid."""
-    config, written = load_config(path, environment), tomllib.loads(read_file(path).decode())
+    config, written = load_config(path, environment), toml.decode(read_file(path))
 
     def explain(name: str) -> Setting:
         origin: Literal["default", "file", "environment", "flag"] = "default"

@@ -354,13 +354,12 @@ class _Writer:
         reader = self._reader
         count = unknown = 0
         problem = ""
-        has_rows = reader.has_rows
         wanted = {
             *reader.format.wanted,
-            *(messengers.ROW_TEXTS if has_rows and suffix_of(file) in (*CSV, *WORKBOOKS) else ()),
+            *(messengers.ROW_TEXTS if reader.has_rows and suffix_of(file) in (*CSV, *WORKBOOKS) else ()),
         }
         records = record_files.read(file, wanted, reader.dialect, self.account, has_chats=reader.has_chats)
-        for place, raw, split in messengers.in_rows(records, self.account) if has_rows else records:
+        for place, raw, split in messengers.in_rows(records, self.account) if reader.has_rows else records:
             count += 1
             try:
                 record = reader.record(raw, prefix + place, self.account)
