@@ -1,5 +1,6 @@
 """Friends solve one head from their summaries, whenever each of them comes."""
 
+import asyncio
 from unittest.mock import patch
 
 import pytest
@@ -12,7 +13,7 @@ from p2ptrain.home import summaries
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.summaries import Tuned, summary_bytes_max
 from p2ptrain.protocol.types import hash_blob, short
-from tests.whole.friends import FROZEN, SCHEMA, TUNED, check, inside
+from tests.whole.friends import FROZEN, OWN_FILES, SCHEMA, TUNED, check, inside
 from tests.whole.loop import HERE
 
 ALL = ["ann", "bob", "cem"]
@@ -55,6 +56,25 @@ def test_friends_who_never_meet_get_the_head_of_those_who_do():
         assert friends.view("cem").overall.members == 3
 
     check(story)
+
+
+def test_a_friend_who_stops_the_moment_it_has_finished_leaves_its_rows_with_a_slow_server():
+    download = SummaryExchange._download
+
+    async def slowly(*what):
+        await asyncio.sleep(5)
+        await download(*what)
+
+    async def story(friends):
+        await friends.found(OWN_FILES | {"cluster_min": 5}, has_server=True, task="table", steps=20)
+        await friends.visit("ann")
+        await friends.visit("bob")
+        await friends.wait(30)
+        held = await inside(friends["server"], lambda daemon: daemon._summaries._store.entries)
+        assert [held[friends[name].peer].entry.data for name in ("ann", "bob")] == ["ann 20", "bob 20"]
+
+    with patch.object(SummaryExchange, "_download", slowly):
+        check(story)
 
 
 def test_a_finished_member_takes_new_pictures_in_and_forgets_nobody_who_has_left():

@@ -60,6 +60,9 @@ AGAIN_S: Seconds = 300.0
 MEET_S: Seconds = 10.0
 """How long after the start a member that is not connected yet may still answer (guess)."""
 
+HAND_OVER_S: Seconds = 15.0
+"""A member that stops waits this long for the servers to copy its summary."""
+
 ENTRIES_PER_S, ENTRIES_AT_ONCE = 0.2, 2 * AUTHORS_MAX
 """An author signs a new entry for each summary that reaches it."""
 
@@ -231,6 +234,25 @@ class SummaryExchange:
         while not self._has_asked_all and loop_time() < until:  # noqa: ASYNC110 - it depends on the time too
             await asyncio.sleep(REST_S / 5)
         return any(talk.holding is not None for talk in self._peers.values())
+
+    async def hand_over(self) -> None:
+        """Wait until the servers in reach have this member's summary, before this daemon stops."""
+        until = loop_time() + HAND_OVER_S
+        while self._servers_behind():
+            if loop_time() >= until:
+                return logger.warning("the server has not copied your summary yet; it does at the next start")
+            await asyncio.sleep(REST_S / 5)
+
+    def _servers_behind(self) -> list[PeerId]:
+        """Return the servers in reach that lack this member's newest entry, and would take it."""
+        me = self._identity.peer
+        own = self._store.entries.get(me)
+        if own is None or self._is_left_out(me):
+            return []
+        servers = {
+            peer: talk.holding for peer, talk in self._peers.items() if peer in self._driver.node.bootstraps
+        }
+        return [peer for peer, one in servers.items() if one is None or one.versions.get(me) != own.version]
 
     @property
     def _is_settled(self) -> bool:
