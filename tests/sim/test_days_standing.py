@@ -158,7 +158,7 @@ def test_visitors_change_standing_only_by_more_than_half(voters):
 @pytest.mark.byzantine
 @pytest.mark.parametrize("checks_first", [True, False])
 def test_visitors_that_go_bad_are_found_before_anybody_blames_itself(checks_first, monkeypatch):
-    monkeypatch.setattr(judge_module, "PASSED_SHARE", 1e-9)  # or a routine check might find them
+    monkeypatch.setattr(judge_module, "SHARE", 1e-9)  # or a routine check might find them
     if not checks_first:
         monkeypatch.setattr(Recovery, "_suspect_visitors", lambda *_: False)
     run = days([online(members(0, to=2), hours=(0, 1))], done=6e9, mishaps=NEVER).until(0.1)

@@ -26,10 +26,9 @@ from p2ptrain.strategies.diloco.rounds.sightings import Delivery, Seen, Sighting
 from p2ptrain.strategies.diloco.state.member import Member
 from p2ptrain.strategies.diloco.state.standings import WAIT_CYCLES
 
-SHARE = 0.02
-PASSED_SHARE = 0.005
+SHARE = 0.005
 """Routine checks take this share of a judge's examples, and with their downloads at most this share of its
-time. The second holds while every member has a verdict, and so no credit is waiting."""
+time."""
 
 URGENT_SHARE = 0.05
 URGENT_MAX = 2048
@@ -380,12 +379,11 @@ class Judge:
         if check.is_urgent:
             self._spent_samples = max(self._spent_samples, samples) + round(gradients / URGENT_SHARE)
         here = [case for peer, case in self._cases.items() if peer != ctx.me and ctx.is_available(peer)]
-        unjudged = sum(case.verdict is None for case in here) * (not self._is_blind)
-        share = min(SHARE, PASSED_SHARE * (1 + unjudged))
-        cycles = 0 if unjudged else min(CYCLES_MAX, self._checks // CHECKS_PER_CYCLE)
+        has_unjudged = any(case.verdict is None for case in here) and not self._is_blind
+        cycles = 0 if has_unjudged else min(CYCLES_MAX, self._checks // CHECKS_PER_CYCLE)
         self._due_round = self._rounds + round(chance * cycles * member.fragments)
-        self._due_samples = samples + round(chance * gradients / share)
-        self._due_at = ctx.now + (0.5 + chance) * seconds / share
+        self._due_samples = samples + round(chance * gradients / SHARE)
+        self._due_at = ctx.now + (0.5 + chance) * seconds / SHARE
         # The steps in between also lead on to other controls.
         pause_s = member.work.step_s * math.ceil(gradients / member.work.batch)
         self._free_at = ctx.now + pause_s
