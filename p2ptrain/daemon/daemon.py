@@ -478,8 +478,8 @@ class Daemon:
         if has_started:
             await self._credit.close()
             if not (self._skip_checkpoint or self.has_new_goal):
-                exchanges = filter(None, (self._outcomes, self._summaries))
-                await asyncio.gather(*(exchange.hand_over() for exchange in exchanges))
+                summaries = [self._summaries.hand_over()] if self._summaries else []
+                await asyncio.gather(self._outcomes.hand_over(), *summaries)
         self._network.stop()
         await self._enforcer.close()
         if has_started and not self._skip_checkpoint:

@@ -178,6 +178,23 @@ def test_visitors_that_go_bad_are_found_before_anybody_blames_itself(checks_firs
     assert run.world.run_until(blames_itself, run.world.now + 200) != checks_first
 
 
+@pytest.mark.byzantine
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_doubt_ends_after_a_check_or_two_unless_it_is_founded(seed, monkeypatch):
+    monkeypatch.setattr(judge_module, "SHARE", 1e-9)
+    run = days([online(members(0, to=2), hours=(0, 1))], done=6e9, mishaps=NEVER, seed=seed).until(0.1)
+    founder, honest, idle = run.members
+    judge, checks = engine_of(founder).judge, count(founder, "spot_checked")
+    judge.doubt([honest.peer], record(run))
+    assert run.world.run_until(lambda: not judge.is_rechecking, 1800)
+    assert 1 <= count(founder, "spot_checked") - checks <= 2
+
+    idle.learner.read_to, idle.learner.start = 0, -(10**12)
+    judge.doubt([idle.peer], record(run))
+    assert run.world.run_until(lambda: not judge.is_rechecking, 3000)
+    assert engine_of(run.server).member.standings.has_failed(idle.peer)
+
+
 def test_nobody_waits_for_a_judge_that_could_have_known_that_it_is_blind():
     run = days([online(FOUNDER, hours=(0, 1)), online(1, hours=(0.03, 1))], fragments=32, parameters=2e6)
     run.members[0].learner._score = lambda claim, effect: None

@@ -100,6 +100,11 @@ class Passing:
         return passed
 
 
+def is_reassuring(examples: int, total: float) -> bool:
+    """Return whether a few examples' `total` score is as far above the mark as a hopeless one is below."""
+    return bool(total > EXPECTED * examples + HOPELESS * examples**0.5)
+
+
 def _faintness(size: int, own_score: float, own_size: int) -> float:
     """Return how many examples of a large update count as one, so that it can score twice what it needs."""
     larger = min(size / own_size, FAINT_MAX)

@@ -13,7 +13,7 @@ from functools import partial
 from statistics import fmean
 from typing import NamedTuple
 
-from p2ptrain.membership.credit.passing import CLEAR, EXAMPLES, FAINT_MAX, Passing
+from p2ptrain.membership.credit.passing import CLEAR, EXAMPLES, FAINT_MAX, Passing, is_reassuring
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.full_members import SLOW
 from p2ptrain.protocol.inputs import SpotChecked
@@ -115,7 +115,7 @@ class Judge:
         self._blind_since = self._looked = 0
         self._due_round = self._due_samples = self._spent_samples = 0
         self._due_at = self._free_at = 0.0
-        self._suspects: dict[PeerId, None] = {}
+        self._suspects: dict[PeerId, tuple[int, float]] = {}  # the examples scored since, and their sum
         self._doubted_until = 0.0
         self._waiting_since: dict[PeerId, int] = {}
         member.judges = member.can_check
@@ -132,7 +132,7 @@ class Judge:
         """Check these members again, as soon as they are in a round."""
         cycle_s = self._member.fragments * record.round_s
         self._doubted_until = self._ctx.now + RECHECK_CYCLES * (cycle_s + self._verdict_s)
-        self._suspects = dict.fromkeys(peers)
+        self._suspects = dict.fromkeys(peers, (0, 0.0))
 
     @property
     def is_rechecking(self) -> bool:
@@ -427,6 +427,7 @@ class Judge:
         own = (fmean(self._sight), self._own_size) if self._own_size and self._sight else None
         size = sighting.delivery.examples
         examples = min(claim.count, check.effect.examples)
+        self._hear_suspect(claim.peer, examples, score)
         if case is None or not case.passing.judge(score, examples, size, own):
             return False
         (began, first), (ended, last) = case.first, case.last
@@ -442,6 +443,14 @@ class Judge:
         case.judged = self._rounds
         self._suspects.pop(claim.peer, None)
         return True
+
+    def _hear_suspect(self, peer: PeerId, examples: int, score: float) -> None:
+        """Drop a doubt before a verdict. Until then, training would hide damage that a rollback undoes."""
+        if peer in self._suspects:
+            count, total = self._suspects[peer]
+            self._suspects[peer] = count + examples, total + examples * score
+            if is_reassuring(*self._suspects[peer]):
+                del self._suspects[peer]
 
 
 def _is_possible(samples: int, manifest: Manifest) -> bool:
