@@ -125,10 +125,10 @@ def is_near(member: Member, offer: SnapshotOffer) -> bool:
 def use_time(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int) -> None:
     """Account for the work of a snapshot that is being taken."""
     seconds = needed_s(member, offer, signers)
-    if seconds <= limits.unused_s(member) + limits.SLACK_S:
-        limits.use_time(member, seconds, is_current=False)
-    elif had_time_apart(member, sender, offer, signers):  # the records since it still need their time
+    if had_time_apart(member, sender, offer, signers):  # the records since it still need their time
         member.believed_until = max(member.believed_until, member.unix_time - APART_MAX_S) + seconds
+    elif seconds <= limits.unused_s(member) + limits.SLACK_S:
+        limits.use_time(member, seconds, is_current=False)
 
 
 def evidence_for(
