@@ -12,6 +12,7 @@ from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.errors import ConfigError, ControlError, ManifestError, P2PTrainError
 from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.traits import Traits
 from p2ptrain.protocol.types import OWN, Slot
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
@@ -34,6 +35,7 @@ __all__ = [
     "Slot",
     "Status",
     "Task",
+    "Traits",
     "attach",
     "effects",
     "inputs",

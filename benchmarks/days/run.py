@@ -24,6 +24,7 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import CERTIFICATE, peer_number
 from p2ptrain.sim.invariants import InvariantChecker
+from p2ptrain.trainer.file_tasks import with_traits
 
 MBIT = 125_000
 USUAL_MBIT = 20
@@ -266,6 +267,6 @@ def world_of(settings: Settings, manifest: Manifest, members: int, learner: Call
     for number in range(members + bool(settings.server)):
         name = 1000 * settings.seed + number
         contact = Contact(CERTIFICATE, ("simulated",), trains=number < members)
-        setups.append(node_setup(manifest, peer_number(name), 1000 * name, contact))
+        setups.append(node_setup(with_traits(manifest), peer_number(name), 1000 * name, contact))
     faults = Faults(upload=USUAL_MBIT * MBIT)
     return Internet(setups, faults, settings.seed, learner)

@@ -9,9 +9,9 @@ from benchmarks.pictures.folders import CLASSES, FRIENDS, percent_right
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.results.choosing import local_model
-from p2ptrain.protocol.summaries import CLASS_MIN
 from p2ptrain.tasks.pictures import solving, summary
 from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.about import CLASS_MIN
 from p2ptrain.tasks.pictures.config import side_of
 from p2ptrain.tasks.pictures.index import find
 from p2ptrain.tasks.pictures.reading import ImageFolder

@@ -23,13 +23,13 @@ from benchmarks.pictures import daemons
 from benchmarks.pictures.folders import FRIENDS
 from benchmarks.store import store
 from benchmarks.training.new_groups import begin, summary_of, visits
-from p2ptrain.operations.results.sorting import SURE
 from p2ptrain.protocol.types import hash_blob
 from p2ptrain.tasks.pictures import answering, classifier
 from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.pictures.config import side_of
 from p2ptrain.tasks.pictures.cutting import cut_of
 from p2ptrain.tasks.pictures.reading import load_square
+from p2ptrain.tasks.pictures.sorting import SURE
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import build
 

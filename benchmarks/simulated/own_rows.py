@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from benchmarks.simulated.tables import OWNERS, answers_of, dealt, result_of, score
 from benchmarks.store import store
-from p2ptrain.trainer import own_model
+from p2ptrain.tasks.table import own_model
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.result import TrainedModel
 

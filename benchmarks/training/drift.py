@@ -20,6 +20,7 @@ from p2ptrain.sim.torch_learner import setup_of
 from p2ptrain.tasks.table import predictions
 from p2ptrain.tasks.table.answering import scores_for
 from p2ptrain.tasks.table.config import schema_of
+from p2ptrain.tasks.table.newest import with_newest
 from p2ptrain.tasks.table.task import task
 from p2ptrain.trainer import at_home, scoring
 from p2ptrain.trainer.data import folders, loader
@@ -78,7 +79,7 @@ def errors(past: pd.DataFrame, future: pd.DataFrame, settings: dict[str, Any]) -
         trainer = at_home.alone(task, cfg, setup, splits, CPU).trainer
         shown = scoring.answers_of(trainer.net, task, cfg, splits.test).costs.mean().sqrt()
         if splits.test.source.is_by_time:
-            trainer = at_home.with_newest(task, cfg, setup, splits, trainer.vector.flat).trainer
+            trainer = with_newest(task, cfg, setup, splits, trainer.vector.flat).trainer
         with torch.no_grad():
             scores = scores_for(
                 trainer.net.eval(), cfg, predictions.read_inputs(later, schema_of(cfg), cfg.dialect)

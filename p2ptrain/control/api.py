@@ -124,7 +124,11 @@ class Endpoint(Struct, frozen=True):
 
 
 class SwarmView(Struct, frozen=True):
-    """The active swarm. best_by: the task's own metric that chooses the result, as in `Task`."""
+    """The active swarm.
+
+    best_by: the task's own metric that chooses the result, as in `Task`.
+    examples: what its task calls the examples.
+    """
 
     id: str
     name: str
@@ -136,6 +140,7 @@ class SwarmView(Struct, frozen=True):
     issuer: bool
     certificate_expires: str = ""
     best_by: str = ""
+    examples: str = "examples"
 
 
 class PeerTraffic(Struct, frozen=True):

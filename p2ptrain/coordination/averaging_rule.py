@@ -82,9 +82,6 @@ DIFFERENT_APART = 20
 EXCHANGES_MIN = 64
 """If such members' steps are far quicker than an exchange, they wait, so that their run has this many."""
 
-TABLE_EXCHANGES_MIN = 100
-"""A table's network has a high learning rate, and few weights to send (measured)."""
-
 TEXT_APART = 16
 """The interval for a language model, if the uplink allows. At 50 steps, members of a young model drift so far
 apart that their mean is worse than either, and they refuse each other (measured)."""
@@ -146,9 +143,9 @@ def interval(cost: float, members: int, step: int, *, overlaps: bool, is_slow: b
     return max(math.sqrt(cost * max(PATIENCE_STEPS, step) / members), cost / share if overlaps else 2 * cost)
 
 
-def apart_max(run_steps: int, *, is_table: bool = False) -> int:
+def apart_max(run_steps: int, exchanges_min: int = 0) -> int:
     """Return the most steps between exchanges of members with different data, unless traffic sets them."""
-    exchanges = TABLE_EXCHANGES_MIN if is_table else EXCHANGES_MIN
+    exchanges = exchanges_min or EXCHANGES_MIN
     return max(DIFFERENT_APART, run_steps // exchanges) if run_steps else USUAL_STEPS
 
 

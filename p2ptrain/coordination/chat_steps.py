@@ -1,4 +1,4 @@
-"""For how long a member trains on its own chats. The plan and the ending both go by this."""
+"""For how long a member trains on its own chats. The plan and `strategies/summaries/` both go by this."""
 
 from math import ceil
 
@@ -28,6 +28,17 @@ class Unseen(Struct, frozen=True):
 
     answers: float
     chats: int
+
+
+class ChatsView(Struct, frozen=True):
+    """A member's chats in a swarm that combines adapters. Its `accuracy` then counts whole answers.
+
+    is_memorised: whether they are few, and are learnt whole. Its scores are then on trained chats.
+    unseen: the score on those that were held out at first.
+    """
+
+    is_memorised: bool
+    unseen: Unseen | None = None
 
 
 def steps_max(epoch_steps: int, *, is_memorised: bool) -> int:

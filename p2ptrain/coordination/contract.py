@@ -248,7 +248,9 @@ class Context:
         """
         entry = self.reports.of(self.me)
         held = filter(None, map(self.held, (saved, entry.report.message.offer if entry else None)))
-        best = None if self.manifest.solves_head else self.held(self.result.offer)  # it is not the strategy's
+        best = (
+            None if self.manifest.summaries.give_head else self.held(self.result.offer)
+        )  # it is not the strategy's
         if best is None and self.scores.has_mixed:  # the best common model need not have the lowest loss here
             best = next(held, None)
         elif best is None:

@@ -25,9 +25,9 @@ TURNS_MAX = 2**32
 
 def usual_steps(manifest: Manifest) -> int:
     """Return the steps between exchanges, where their cost does not decide."""
-    if manifest.fine_tunes:
+    if manifest.traits.fine_tunes:
         return TUNING_APART
-    return TEXT_APART if manifest.pretrains_on_own_texts else USUAL_STEPS
+    return TEXT_APART if manifest.traits.pretrains else USUAL_STEPS
 
 
 class ExchangeTimer:
@@ -47,7 +47,7 @@ class ExchangeTimer:
         gauges = ctx.pacing.gauges
         if ctx.manifest.reads_files and not 0 < gauges.step_s < CHUNK_S:  # a step may take seconds
             return max(1, round(CHUNK_STEPS * CHUNK_S / gauges.step_s)) if gauges.step_s else 1
-        if gauges.signal is None and gauges.step_s and not ctx.manifest.fine_tunes:
+        if gauges.signal is None and gauges.step_s and not ctx.manifest.traits.fine_tunes:
             return max(USUAL_STEPS, round(CHUNK_S / gauges.step_s))
         return max(CHUNK_STEPS, round(CHUNK_S / (gauges.step_s or CHUNK_S)))
 

@@ -7,6 +7,7 @@ from statistics import fmean
 from msgspec import Struct
 
 from p2ptrain.coordination.decline import is_clearly_worse, is_ruined
+from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import PeerId
 
 
@@ -18,6 +19,11 @@ class Figure(Struct, frozen=True, array_like=True):
 
 
 Figures = dict[PeerId, Figure]
+
+
+def figure_of(event: Evaluated, at: int = 0) -> Figure:
+    accuracy = event.accuracies[at]
+    return Figure(event.losses[at], accuracy if math.isfinite(accuracy) else None)
 
 
 def mean(figures: Figures, weights: Mapping[PeerId, float]) -> Figure:

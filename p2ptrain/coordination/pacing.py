@@ -131,7 +131,7 @@ class Pacing:
             self.outcomes.on_alone()
         if not self._scales:
             return
-        apart = rule.TUNING_APART if apart is None and self._manifest.fine_tunes else apart
+        apart = rule.TUNING_APART if apart is None and self._manifest.traits.fine_tunes else apart
         rates = gauges.rates(working, SPEED_WINDOW_S)
         speeds = {
             one.report.sender: rate * gauges.step_s for one, rate in zip(working, rates, strict=True) if rate
@@ -146,7 +146,7 @@ class Pacing:
         self.speedup.add(ctx.now, steps, gauges, gauges.rates(working), aim)
         planned = self._manifest.steps or ctx.count.planned or math.inf
         left = 1 - (ctx.count.total if ctx.count.planned else event.step + self.ahead) / planned
-        first, fine_tunes = self._first_step + self.ahead, self._manifest.fine_tunes
+        first, fine_tunes = self._first_step + self.ahead, self._manifest.traits.fine_tunes
         risen = steps / rule.rise_steps(first, is_muon=gauges.is_muon, fine_tunes=fine_tunes)
         self.gain = rule.next_gain(self.gain, aim / self._caution, self.members, risen, left)
 
@@ -234,7 +234,7 @@ class Pacing:
         if not gauges.step_s or self._manifest.formation != "static":
             return usual
         self._is_asked = True
-        usual = min(usual, rule.TUNING_APART) if self._manifest.fine_tunes else usual
+        usual = min(usual, rule.TUNING_APART) if self._manifest.traits.fine_tunes else usual
         steps, least_s = float(usual), self.budget.interval_s()
         learns_from_all = self._manifest.learns_from_all
         if self._manifest.reads_files and self._manifest.has_own_data and not learns_from_all:
@@ -248,9 +248,7 @@ class Pacing:
             shortest_s = PAIR_INTERVAL_MIN_S if self.members <= 2 else INTERVAL_MIN_S
             if learns_from_all:
                 best = max(best, min(usual, rule.DIFFERENT_APART))
-                best = min(
-                    best, rule.apart_max(self._manifest.steps, is_table=self._manifest.task == "table")
-                )
+                best = min(best, rule.apart_max(self._manifest.steps, self._manifest.traits.exchanges_min))
             steps = max(best, shortest_s / gauges.step_s)
             steps *= 1.0 if learns_from_all else rule.STALLED**self._stall
         return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)

@@ -69,6 +69,18 @@ def goal_digest(manifest: Manifest) -> bytes:
     return hashlib.sha256(repr(goal).encode()).digest()[:TAG_BYTES]
 
 
+def has_common_model(manifest: Manifest) -> bool:
+    """Return whether the run ends with one model, which a member without data or a script can export too."""
+    is_personal = manifest.by_columns or manifest.strategy_config.get("mode") == "transfer"
+    is_for_all = manifest.has_comparable_losses or manifest.learns_from_all or bool(manifest.summaries)
+    return is_for_all and not (is_personal or manifest.is_attached)
+
+
+def ends_with_snapshot(manifest: Manifest) -> bool:
+    """Return whether the history ends by itself, in a snapshot of the whole model: it has no buffers."""
+    return manifest.has_history and bool(manifest.tokens)
+
+
 class Settled(Struct, frozen=True):
     """How a run has ended. It holds across restarts, for as long as the goal and the member's files do.
 

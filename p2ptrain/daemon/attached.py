@@ -45,6 +45,7 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
+from p2ptrain.trainer.file_tasks import with_traits
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.attach import (
     RULES,
@@ -251,7 +252,7 @@ def _manifest(request: AttachRequest, name: str, seed: int, identity: Identity) 
     given = request.defaults | request.founding
     fields = {**named, "seed": seed, **given, "task_config": request.task_config | RULES}
     try:
-        manifest = msgspec.convert(fields, Manifest)
+        manifest = with_traits(msgspec.convert(fields, Manifest))
     except msgspec.ValidationError as error:
         raise ConfigError(f"invalid swarm options: {explain(error)}") from None
     manifest.check()

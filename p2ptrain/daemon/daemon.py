@@ -56,12 +56,11 @@ from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
-from p2ptrain.node.ending.contract import REOPENED
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node
 from p2ptrain.node.strategies import node_setup
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.effects import REOPENED, Effect
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
@@ -312,7 +311,7 @@ class Daemon:
         self._credit.enabled = self._config.credit
         self._credit.collects = self._make_trainer is not NoTrainer
         self._summaries: SummaryExchange | None = None
-        if self._manifest.has_summaries:
+        if self._manifest.summaries:
             self._summaries = SummaryExchange(folder, self._identity, self._network, self._driver, book)
             self._driver.observers.append(self._wake_if_reopened)
         self._build_resources()

@@ -65,7 +65,7 @@ def _delivery(status: Status, account: Account, now: float) -> str:
         is_in = node.step and node.state == "finished"
         return "Your chats are in the model" if is_in else "Your chats go into the model once they are learnt"
     if status.result and status.result.solved_from and not node.step:
-        return "Your pictures are in the head" if node.samples else "You have not trained yet"
+        return f"Your {status.swarm.examples} are in the head" if node.samples else "You have not trained yet"
     if average := account.average:
         partner = label(display_roster.names_by_id(status).get(average.peer), average.peer)
         losses = f"loss {number(average.before)} before, {number(average.after)} after"

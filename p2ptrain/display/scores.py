@@ -57,9 +57,9 @@ def unseen(score: Unseen | None) -> str:
     )
 
 
-def solved(members: int, *, is_text: bool) -> str:
+def solved(members: int, examples: str, *, is_text: bool) -> str:
     """Name the model that comes from so many members' summaries."""
-    what = "the adapter from the chats" if is_text else "the head solved from the pictures"
+    what = "the adapter from the chats" if is_text else f"the head solved from the {examples}"
     return f"{what} of {plural(members, 'member')}"
 
 
@@ -77,14 +77,14 @@ def _on_all(score: Overall | None, *, is_text: bool, of_chats: bool = False) -> 
     )
 
 
-def result(view: ResultView, *, is_text: bool, best_by: str = "") -> str:
+def result(view: ResultView, examples: str, *, is_text: bool, best_by: str = "") -> str:
     """Say which weights are the result, and what was measured on them."""
     if view.weights == "fetched":
         which = f"the swarm's {'result' if view.is_final else 'newer weights'} from {clean(view.source)}"
     elif view.solved_from and is_text:
-        return solved(view.solved_from, is_text=True)
+        return solved(view.solved_from, examples, is_text=True)
     elif view.solved_from:
-        which = solved(view.solved_from, is_text=False)
+        which = solved(view.solved_from, examples, is_text=False)
         which += ", on the fine-tuned model" if view.work else ""
     else:
         step = f" of step {view.step:,}" if view.step is not None and view.weights == "best" else ""
@@ -108,7 +108,9 @@ def kept(status: Status, now: float) -> str:
     if view is None or view.weights == "last":
         return ""
     age = ago(view.time, now)
-    words = result(view, is_text=progress_of(status).is_text, best_by=status.swarm.best_by)
+    words = result(
+        view, status.swarm.examples, is_text=progress_of(status).is_text, best_by=status.swarm.best_by
+    )
     return words + (f" ({age})" if age else "")
 
 

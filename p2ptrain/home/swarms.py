@@ -79,6 +79,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean
 from p2ptrain.system import durable
+from p2ptrain.trainer.file_tasks import with_traits
 
 VOTES, OWN_VOTES = "votes", "own-votes"
 """The daemon writes the first file and commands the second, so that neither loses the other's votes."""
@@ -424,7 +425,7 @@ class SwarmFolder:
                 f"others have joined `{self.manifest().name}`, so it can no longer be changed",
                 "create another swarm: `p2ptrain swarm create`",
             )
-        encoded = manifest.encode()
+        encoded = with_traits(manifest).encode()
         if self.stage() > 1:
             self.decide(lambda state: msgspec.structs.replace(state, aim=None, manifest=encoded))
             return
@@ -521,7 +522,7 @@ class Swarms:
         now = wall_clock()
         root = Root.create(now)
         issuer = root.appoint(now)
-        encoded = manifest.encode()
+        encoded = with_traits(manifest).encode()
         folder = self._make(root.swarm)
         durable.write(folder.path / "root", root.encode())
         folder.save_issuer(issuer)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.version import PROTOCOL
+from p2ptrain.trainer import file_tasks
 
 FIRST_PROTOCOL = 1
 """Stands for all releases up to 0.6.0, which state no number."""
@@ -25,7 +26,13 @@ def read_manifest(data: bytes) -> Manifest:
     if manifest.protocol > PROTOCOL:
         raise ManifestError("the swarm's manifest cannot be read", UPDATE)
     manifest.check()
-    return manifest
+    return manifest if "traits" in fields else _with_traits(manifest)
+
+
+def _with_traits(manifest: Manifest) -> Manifest:
+    """Releases up to 0.7.0 went by the task's name, even if an installed task had taken that."""
+    known = file_tasks.built_in().get(manifest.task)
+    return replace(manifest, traits=known.traits(manifest)) if known else file_tasks.with_traits(manifest)
 
 
 def of_stage(first: bytes, later: bytes) -> bytes:
@@ -33,7 +40,7 @@ def of_stage(first: bytes, later: bytes) -> bytes:
     if later:
         before, after = read_manifest(first), read_manifest(later)
         is_same = (after.task, after.strategy) == (before.task, before.strategy)
-        if not is_same or not (after.experiment or before.task in ("text", "pictures", "table")):
+        if not is_same or not (after.experiment or before.task in file_tasks.built_in()):
             raise ManifestError("the swarm's new stage has another task or strategy", "leave this swarm")
     return later or first
 

@@ -8,7 +8,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from p2ptrain.coordination.board import Transfer
-from p2ptrain.coordination.chat_steps import Unseen
+from p2ptrain.coordination.chat_steps import ChatsView
 from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.protocol.types import Seconds, plural
@@ -73,7 +73,7 @@ TRANSITIONS: dict[State, dict[Trigger, State]] = {
     State.LEFT: {},
 }
 """A server serves until it leaves. A finished node cannot pause, and stays finished if its trainer
-stops or dies. No trigger reopens it; an ending does that with `REOPENED`."""
+stops or dies. No trigger reopens it: that takes `REOPENED`."""
 
 
 def next_state(state: State, trigger: Trigger) -> State:
@@ -140,17 +140,6 @@ class PeerView(Struct, frozen=True):
     paused: bool = False
     last_move: str = ""
     adopted_from: str = ""
-
-
-class ChatsView(Struct, frozen=True):
-    """A member's chats in a swarm that combines adapters. Its `accuracy` then counts whole answers.
-
-    is_memorised: whether they are few, and are learnt whole. Its scores are then on trained chats.
-    unseen: the score on those that were held out at first.
-    """
-
-    is_memorised: bool
-    unseen: Unseen | None = None
 
 
 class NodeView(Struct, frozen=True):

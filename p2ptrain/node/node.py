@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.board import PAUSE_MAX_S, STOP_MAX_S
 from p2ptrain.coordination.contract import Learned, PeerMessage
+from p2ptrain.coordination.outer import NEWS
 from p2ptrain.coordination.result import Result
 from p2ptrain.membership import membership, report_gossip, step_count
 from p2ptrain.membership.directory import Members, SignedContact
@@ -21,10 +22,10 @@ from p2ptrain.node.checkpoints import (
     schedule_checkpoint,
 )
 from p2ptrain.node.lifecycle import NodeView, PeerView, State, Trigger, default_reason
-from p2ptrain.node.requests import TRAIN_TAG, Then
+from p2ptrain.node.requests import Then
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Effect, Halt, Note, Send, SetTimer, Sign, Split
+from p2ptrain.protocol.effects import TRAIN_TAG, Effect, Halt, Note, Send, SetTimer, Sign, Split
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import MOVES, Contact, Leave, Move, News, Report, Steps
 from p2ptrain.protocol.signed_envelope import Verified
@@ -116,11 +117,12 @@ class Node(StrategyRunner):
             state=str(self.state),
             reason=self._reason_now(now) if with_peers else self._cause,
             until=self._until,
-            activity=self._ending.activity()
+            activity=self._outer.activity()
+            or self._ending.activity()
             or (self.strategy.activity() if self.strategy and not is_idle else ""),
             step=self._run.step,
             samples=self._run.samples,
-            steps=self._ending.goal or self._setup.manifest.steps,
+            steps=self._outer.goal or self._setup.manifest.steps,
             loss=last.loss if last else None,
             accuracy=last.accuracy if last else None,
             best_loss=last.offer.loss if last and last.offer else None,
@@ -148,7 +150,7 @@ class Node(StrategyRunner):
             overall=self._ending.overall(now),
             has_own_data=self._setup.manifest.has_own_data,
             race=self.context.board.race,
-            chats=self._ending.chats(),
+            chats=self._outer.chats(),
         )
 
     @property
@@ -169,13 +171,17 @@ class Node(StrategyRunner):
     def warnings(self) -> tuple[str, ...]:
         """Describe what keeps this node and the others from training one model."""
         rate = () if self._setup.manifest.has_history else self.context.board.warnings
-        return (*rate, *self._exchange_warnings(), *self._ending.warnings())
+        return (*rate, *self._exchange_warnings(), *self._ending.warnings(), *self._outer.warnings())
 
     def _exchange_warnings(self) -> tuple[str, ...]:
         context = self.context
         if self.state is State.SERVING:
             return context.board.warnings
-        if self.state is not State.TRAINING or not self._run.trains or context.manifest.runs_no_strategy:
+        if (
+            self.state is not State.TRAINING
+            or not self._run.trains
+            or context.manifest.summaries.replace_strategy
+        ):
             return ()
         if context.manifest.has_history:  # its rounds know better why work is lost
             return context.board.warnings
@@ -278,7 +284,7 @@ class Node(StrategyRunner):
                 self._blobs.add_holder(offer.blob, via)  # the author is always tried, so it needs no entry
         if improved:
             effects += self._to_strategy(Learned(improved))
-        return effects + self._follow(self._ending.on_news())
+        return effects + self._follow([*self._to_outer(NEWS), *self._ending.on_news()])
 
     def _on_signed(self, event: inputs.Signed) -> list[Effect]:
         if isinstance(event.message.message, Contact):
@@ -386,6 +392,8 @@ class Node(StrategyRunner):
         counted = context.count.on_step(context.now, event.step)
         event = self._stopping.resume(replace(event, memory=memory))
         self._stopping.reconsider(context, event.step)
+        if self._run.trains:
+            self._outer.start(context, event)
         self._ending.begin(event)
         timer = self._saves.on_ready(context.now, event)
         return [timer, *counted, *self._start_strategy(event)]
@@ -397,6 +405,7 @@ class Node(StrategyRunner):
         self._waiting_trainer = self._unstarted = None
         self._requests.forget_downloads()
         self._ending.on_trainer_lost()
+        self._outer.handle(self.context, event)
         self.trainer_lifetime.must_save = False
         self.strategy = self.strategy if self.state is State.FINISHED else None  # to serve late peers
         if event.is_final:
@@ -479,11 +488,11 @@ class Node(StrategyRunner):
         self._transition(Trigger.RESUME)
         self._run.must_rest = False
         if not self._run.has_trainer or self.state is not State.STARTING:
-            return self._follow(self._ending.go_on())
+            return self._go_on()
         self._transition(Trigger.TRAINER_READY)
         postponed, self._postponed = self._postponed, None
         steps = self._train(postponed) if postponed else []
-        return [Note("resumed"), *steps, *self._repeat_report(), *self._follow(self._ending.go_on())]
+        return [Note("resumed"), *steps, *self._repeat_report(), *self._go_on()]
 
     def _on_assigned(self, event: inputs.Assigned) -> list[Effect]:
         """Tell peers whether to count on this node. To them, one that does not train is paused."""
@@ -606,7 +615,7 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Combined: Node._on_reply,
     inputs.Summarised: Node._on_reply,
     inputs.Solved: Node._on_reply,
-    inputs.Pooled: lambda node, event: node._follow(node._ending.on_pooled(event)),
+    inputs.Pooled: lambda node, event: node._follow(node._to_outer(event)),
     inputs.Staged: Node._on_trained,
     inputs.LearnFailed: Node._on_learn_failed,
     inputs.Saved: Node._on_saved,

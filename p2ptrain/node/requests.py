@@ -7,9 +7,6 @@ from p2ptrain.membership.blob_index import BlobIndex
 from p2ptrain.protocol.effects import Effect, Fetch
 from p2ptrain.protocol.types import BlobId
 
-TRAIN_TAG = "train"
-"""Stands for the tag that `Train` and `Trained` lack. A failed one has it."""
-
 Then = Callable[[Any], list[Effect]]
 """Handles a reply, which may be a failure."""
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy, tested_on
 from p2ptrain.coordination.gauges import Transferred
+from p2ptrain.coordination.outer import GO_ON, BuildOuter, OuterEvent, OuterStrategy, StepsEnded
 from p2ptrain.membership.blob_index import TOO_LARGE, BlobIndex
 from p2ptrain.membership.directory import Members
 from p2ptrain.membership.membership import Membership
@@ -17,13 +18,14 @@ from p2ptrain.membership.report_store import ReportStore
 from p2ptrain.membership.reputation import DISTRUSTS, Reputation
 from p2ptrain.node.early_stopping import EarlyStopping
 from p2ptrain.node.ending.choice import ending_for
-from p2ptrain.node.ending.contract import REOPENED, Parts
+from p2ptrain.node.ending.contract import Parts
 from p2ptrain.node.lifecycle import TRAINER_STOPPED, State, Trigger, next_state
 from p2ptrain.node.requests import Requests
 from p2ptrain.node.roles import OfferEvaluator, RoleChooser
 from p2ptrain.node.run import Run
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
+    REOPENED,
     Accuse,
     Checkpoint,
     Combine,
@@ -66,6 +68,8 @@ class NodeSetup(Struct, frozen=True):
     contact: Contact | None = None
     """This node's contact, or None in simulations that need no dialling."""
     spread: ReportGossipConfig = ReportGossipConfig()
+    outer: BuildOuter | None = None
+    """Builds the strategy that runs around that of `rules`, if the swarm has one."""
 
 
 class _Idle:
@@ -116,6 +120,9 @@ class StrategyRunner:
         self._ending = ending_for(
             Parts(self.context, self._run, self._blobs, self._requests, self._stopping, self._tested_on)
         )
+        self._outer = setup.outer(self.context, self._run, self._blobs) if setup.outer else OuterStrategy()
+        for tag in self._outer.tags:
+            self._requests.expect(tag, self._to_outer)
         self._parameters = 0
         self._reason = ""
         self._until = ""
@@ -140,7 +147,7 @@ class StrategyRunner:
     @property
     def _has_ended(self) -> bool:
         """Whether it takes no more steps, though its result may not be settled yet."""
-        return self.state is State.FINISHED or self._ending.has_begun
+        return self.state is State.FINISHED or self._run.have_steps_ended
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
         if event.offence in DISTRUSTS:
@@ -165,10 +172,10 @@ class StrategyRunner:
     # -- the strategy ------------------------------------------------------------------------------
 
     def _start_strategy(self, ready: inputs.TrainerReady) -> list[Effect]:
-        """Start the strategy now, or as soon as the ending lets it."""
+        """Start the strategy now, or as soon as the ending and the outer strategy let it."""
         self.strategy = _Idle(ready.memory)
         self._unstarted = ready
-        return self._follow(self._ending.go_on())
+        return self._go_on()
 
     def _run_strategy(self, ready: inputs.TrainerReady) -> list[Effect]:
         setup = self._setup
@@ -289,20 +296,46 @@ class StrategyRunner:
         """Repeat the last report with the current state."""
         return self._sign_report(self._run.report) if self._run.report is not None else []
 
+    # -- the outer strategy ------------------------------------------------------------------------
+
+    def _to_outer(self, event: OuterEvent) -> list[Effect]:
+        """Return its requested effects, ready for `_follow`."""
+        requested: list[Effect] = []
+        for effect in self._outer.handle(self.context, event):
+            match effect:
+                case Fetch() if refusal := self._blobs.refusal(effect):
+                    requested += self._to_outer(inputs.FetchFailed(effect.blob, refusal))
+                case Fetch():
+                    requested += self._requests.download(effect, self._to_outer)
+                case Finish() if self.state is State.FINISHED:
+                    self._ending.reason = effect.reason
+                case SendReport():
+                    self._run.step, self._run.samples = effect.report.step, effect.report.samples
+                    requested.append(effect)
+                case _:
+                    if effect is REOPENED:
+                        self._ending.reopen("the members' summaries have changed")
+                    requested.append(effect)
+        return requested
+
+    def _go_on(self) -> list[Effect]:
+        """Return whatever is due after a start or a pause."""
+        return self._follow([*self._to_outer(GO_ON), *self._ending.go_on()])
+
     # -- the ending --------------------------------------------------------------------------------
 
     def _on_finish(self, effect: Finish) -> list[Effect]:
         """Leave the run to the ending. Partners need not wait for this member any longer."""
         if self._has_ended:
             return []
-        requested = self._ending.on_finish(effect)
+        requested = [*self._to_outer(StepsEnded(effect.reason)), *self._ending.on_finish(effect)]
         if any(isinstance(one, Finish) for one in requested):
             return self._follow(requested)
         halt = [Halt()] if self._awaits_steps or self._takes_stages else []
         return [*halt, *self._repeat_report(), *self._checkpoint(), *self._follow(requested)]
 
     def _follow(self, requested: list[Effect]) -> list[Effect]:
-        """Turn the ending's requested effects into actual ones, and start a strategy that has waited."""
+        """Carry out what the ending or the outer strategy requests, and start a strategy that has waited."""
         effects: list[Effect] = []
         for effect in requested:
             if isinstance(effect, Finish):
@@ -315,7 +348,7 @@ class StrategyRunner:
                 effects += self._reopen()
             else:
                 effects.append(effect)
-        if self._unstarted is not None and not self._ending.holds_strategy:
+        if self._unstarted is not None and not (self._ending.holds_strategy or self._outer.holds_steps):
             ready, self._unstarted = self._unstarted, None
             effects += self._run_strategy(ready)
         return effects
@@ -337,7 +370,7 @@ class StrategyRunner:
         self.trainer_lifetime.on_reopened()
         if self._run.has_trainer:
             self._transition(Trigger.TRAINER_READY)
-        return [REOPENED, *self._repeat_report(), *self._follow(self._ending.go_on())]
+        return [REOPENED, *self._repeat_report(), *self._go_on()]
 
 
 GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {

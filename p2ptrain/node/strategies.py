@@ -25,13 +25,17 @@ ENTRY_POINTS = "p2ptrain.strategies"
 METHODS = ("start", "handle", "memory", "activity")
 """The methods that `coordination/contract.py` requires."""
 
+SUMMARIES = "summaries"
+"""The outer strategy. A task's traits call for it, so no founder can name it."""
+
 QUIET = ("allreduce", "federated", "gossip", "layerwise", "parameter_server", "pipeline", "polytope")
 """Strategies that combine often and never wait for `Combined`, so the trainer can skip that reply."""
 
 
 def names() -> list[str]:
     """Return the names of the built-in strategies."""
-    return sorted(module.name for module in pkgutil.iter_modules(importlib.import_module(PACKAGE).__path__))
+    modules = pkgutil.iter_modules(importlib.import_module(PACKAGE).__path__)
+    return sorted(module.name for module in modules if module.name != SUMMARIES)
 
 
 def installed() -> dict[str, str]:
@@ -90,7 +94,8 @@ def node_setup(
     """Build a node's setup. Raises ManifestError if the strategy or a setting is unknown."""
     rules = rules or load(manifest.strategy)
     spread = read_settings(ReportGossipConfig, manifest.spread_config, "report gossip")
-    return NodeSetup(me, manifest, rules, settings(rules, manifest), seed, contact, spread)
+    outer = importlib.import_module(f"{PACKAGE}.{SUMMARIES}.strategy").build if manifest.summaries else None
+    return NodeSetup(me, manifest, rules, settings(rules, manifest), seed, contact, spread, outer)
 
 
 def is_personal(manifest: Manifest) -> bool:

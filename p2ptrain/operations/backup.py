@@ -29,6 +29,7 @@ from p2ptrain.operations.outputs.origin import Origin
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.system import durable, portable
+from p2ptrain.trainer import file_tasks
 from p2ptrain.trainer.swarm_files import COPY_PREFIX, LEDGER_PREFIX, UNKNOWN_LEDGER
 
 IDENTITY = "identity.pem"
@@ -147,19 +148,14 @@ def private_contents(file: Path) -> list[str]:
     """Say what a backup holds of the user's own files."""
     with zipfile.ZipFile(file) as archive:
         names = {one.rpartition("/")[2] for one in archive.namelist()}
-    return [words for kinds, words in _PRIVATE.items() if names.intersection(kinds)]
+    tasks = file_tasks.built_in().values()
+    kinds = {LEDGER_PREFIX + name: words for task in tasks for name, words in task.ledgers.items()} | _PRIVATE
+    return list(dict.fromkeys(words for name, words in kinds.items() if name in names))
 
 
 _PRIVATE = {
-    (
-        f"{LEDGER_PREFIX}text",
-        f"{LEDGER_PREFIX}blocks",
-    ): "the held-out passages of your own text, word for word",
-    (f"{LEDGER_PREFIX}examples",): "checksums of your conversations, and which are held out",
-    (f"{LEDGER_PREFIX}rows",): "checksums of your table's rows and cells, and which are held out",
-    (f"{LEDGER_PREFIX}pictures",): "checksums of your pictures, and tiny grey copies of the held-out ones",
-    (rules.FILE,): "the words that you have replaced in your texts",
-    ("data",): "the names of the files or folders that you train on",
+    rules.FILE: "the words that you have replaced in your texts",
+    "data": "the names of the files or folders that you train on",
 }
 
 

@@ -10,6 +10,7 @@ from p2ptrain.coordination.speedup import MUON_DRIFT_STEPS
 from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.summaries import ADAPTER_DIRECTIONS
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco.history.sources import SERVED_ARRIVALS
 
@@ -74,7 +75,7 @@ class Costs:
 
     def exchanged(self, computers: int | None) -> float:
         """What a member sends in one exchange. None stands for any number of computers."""
-        if self._manifest.combines_adapters:
+        if self._manifest.summaries is Summaries.COMBINED:
             directions = _INPUT_SHARE * ADAPTER_DIRECTIONS / max(1, _number(self._manifest, "lora"))
             return 2 * self._plan.parameters * (1 + directions)
         if self._has_rounds:
@@ -84,7 +85,7 @@ class Costs:
     @property
     def joining_bytes(self) -> int:
         """The most that a newcomer downloads to get the weights."""
-        if self._manifest.combines_adapters:
+        if self._manifest.summaries is Summaries.COMBINED:
             return round(max(1, self._plan.people - 1) * self.exchange_bytes)
         if self._manifest.has_history:  # a finished model, or a snapshot and the means of eight cycles
             return 4 * self._plan.parameters
@@ -105,7 +106,7 @@ class Costs:
 
     def steps(self, computers: int) -> float | None:
         """Each member's steps; None if the run has no planned length."""
-        most = self._plan.steps if self._manifest.combines_adapters else 0
+        most = self._plan.steps if self._manifest.summaries is Summaries.COMBINED else 0
         return self._manifest.steps or self._manifest.swarm_steps / computers or most or None
 
     def seconds(self, computers: int) -> Seconds | None:
@@ -156,7 +157,7 @@ class Costs:
         return self._final_bytes(computers) / UPLINK
 
     def _final_bytes(self, computers: int) -> float:
-        if self._has_rounds or self._manifest.combines_adapters:
+        if self._has_rounds or self._manifest.summaries is Summaries.COMBINED:
             return self.exchanged(computers)
         return FINAL_EXCHANGES * ceil(log2(computers)) * 4 * self._plan.parameters
 

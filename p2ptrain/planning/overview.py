@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from p2ptrain.control.overview import Outcome, Overview, Pace, State, SwarmScore
 from p2ptrain.control.run import Account, Progress
+from p2ptrain.coordination.result import has_common_model
 from p2ptrain.display import curve
 from p2ptrain.display.formatting import human_bytes, in_hours, rounded
 from p2ptrain.display.progress import TEXT_TASKS, ending, in_utc
@@ -18,8 +19,10 @@ from p2ptrain.planning.costs import Costs
 from p2ptrain.planning.group import GroupCosts
 from p2ptrain.planning.needs import needs_of
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import clean, plural
 from p2ptrain.trainer.data.folders import HUB_PREFIX
+from p2ptrain.trainer.file_tasks import about
 
 Rows = list[tuple[str, str]]
 
@@ -38,12 +41,6 @@ DATA_SETS = {
     "tiny_imagenet": ("a classifier of small photos", "Tiny ImageNet"),
 }
 """The tasks that train on published data, with their model and that data. Others may read private files."""
-
-_FILES = {
-    "text": ("a language model", "texts"),
-    "pictures": ("a classifier of pictures", "pictures"),
-    "table": ("a model that predicts a column", "tables"),
-}
 
 
 # -- how it stands ---------------------------------------------------------------------------------------
@@ -75,7 +72,7 @@ def overview_of(
         caveats=outcome.caveats if outcome else account.caveats,
         began=began,
         ended=outcome.score.time if outcome else None,
-        model="none" if not manifest.has_common_model else "server" if is_kept else "members",
+        model="none" if not has_common_model(manifest) else "server" if is_kept else "members",
         pace=_pace(run) if run else None,
     )
 
@@ -108,8 +105,9 @@ def subject(manifest: Manifest) -> str:
     """Name the model, as in `a language model of 350 million parameters`."""
     if manifest.is_attached:
         return "the model of the founder's script"
-    kinds = _FILES if manifest.reads_files or manifest.plan else DATA_SETS  # `advise` has read no files
-    kind = kinds[manifest.task][0] if manifest.task in kinds else f"the model of the task {manifest.task}"
+    is_on_files = manifest.reads_files or manifest.plan  # `advise` has read none
+    kind = about(manifest.task).model if is_on_files else DATA_SETS.get(manifest.task, ("",))[0]
+    kind = kind or f"the model of the task {manifest.task}"
     settings = manifest.task_config
     if manifest.reads_files and settings.get("model"):
         # Without a revision it is from the founder's folder, whose name may be private.
@@ -126,7 +124,7 @@ def data(manifest: Manifest) -> str:
         if manifest.is_attached:
             return "the script's data"
         return DATA_SETS[manifest.task][1] if manifest.task in DATA_SETS else "that task's data"
-    files = _FILES[manifest.task][1] if manifest.task in _FILES else "files"
+    files = about(manifest.task).files
     if manifest.has_own_data:
         return f"each member's own {files}"
     if not manifest.shares_data:
@@ -184,7 +182,7 @@ def is_group(manifest: Manifest) -> bool:
 
 def traffic(manifest: Manifest) -> str:
     """Return a member's traffic in the whole run; empty if the plan does not bound that."""
-    if manifest.plan and manifest.combines_adapters:
+    if manifest.plan and manifest.summaries is Summaries.COMBINED:
         return f"{human_bytes(Costs(manifest).exchange_bytes)} an adapter, a few times"
     if not is_group(manifest):
         return ""
@@ -214,7 +212,7 @@ def time(manifest: Manifest, pace: Pace | None = None) -> str:
             return f"about {in_hours(3600 * group.days * plan.hours)} for {who}, on {device}"
         return f"{plural(group.whole_days, 'day')} of {plan.hours:g} h for {who}, on {device}"
     if seconds := Costs(manifest).seconds(1):
-        how = "at most" if manifest.combines_adapters and not manifest.steps else "about"
+        how = "at most" if manifest.summaries is Summaries.COMBINED and not manifest.steps else "about"
         return f"{how} {in_hours(seconds)} on {device}"
     return "until the loss stops falling"
 

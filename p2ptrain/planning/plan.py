@@ -28,10 +28,12 @@ from p2ptrain.planning.text import Amount
 from p2ptrain.planning.trial import TRIAL_STEP_MAX_S, rough_step_s, trial
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import diloco
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.file_tasks import with_traits
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find, with_source
 from p2ptrain.trainer.training.trainer import LARGE
@@ -113,7 +115,8 @@ def _with_length(
 ) -> Manifest:
     """Choose the length, the strategy and the exchanges for a model whose step is known."""
     cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
-    if manifest.combines_adapters:  # each member's own chats set its length
+    manifest = with_traits(manifest)
+    if manifest.summaries is Summaries.COMBINED:  # each member's own chats set its length
         people = wishes.group.people if wishes.group else 0
         return replace(manifest, plan=replace(plan, people=people, steps=manifest.steps or plan.steps))
     token_bytes = plan.token_bytes or text_plan.BYTES_PER_TOKEN
@@ -424,6 +427,6 @@ def _counted(folder: Path, cfg: text.Config, hardware: Hardware) -> Footprint | 
 
 def _completed(manifest: Manifest) -> Manifest:
     task = find(manifest.task, manifest.format)
-    manifest = replace(manifest, task_config=task.completed(manifest.task_config))
+    manifest = with_traits(replace(manifest, task_config=task.completed(manifest.task_config)))
     manifest.check()
     return manifest

@@ -8,6 +8,7 @@ from p2ptrain.home.config import LimitSettings
 from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.planning.group import GroupCosts
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.strategies.diloco.history.offers import SNAPSHOT_BYTES
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def disk_bytes(manifest: Manifest) -> int:
     if (plan := manifest.plan) is None:
         return 0
     costs = Costs(manifest)
-    if manifest.combines_adapters:  # a new summary arrives before the old one goes
+    if manifest.summaries is Summaries.COMBINED:  # a new summary arrives before the old one goes
         return round((max(2, plan.people) + 1) * costs.exchange_bytes) + costs.served_base_bytes
     return DISK_BYTES * plan.parameters + costs.served_base_bytes
 

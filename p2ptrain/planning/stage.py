@@ -5,13 +5,11 @@ import math
 from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.planning.costs import Costs
 from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.traits import Summaries
+from p2ptrain.trainer.file_tasks import about
 
 MARGIN = 1.1
 """Plans are estimates, so a smaller rise is none."""
-
-WIDENED = ("schema", "about", "classes", "columns", "optional", "start")
-"""The settings that change when a model gets further classes, categories or columns."""
-
 
 OF_THE_FILES = (
     "field",
@@ -38,7 +36,9 @@ def read_anew(agreed: Manifest, new: Manifest) -> list[str]:
     if not (agreed.needs_files and new.needs_files):
         return []
     before, after = agreed.task_config, new.task_config
-    names = [one for one in (*OF_THE_FILES, "target") if before.get(one, "") != after.get(one, "")]
+    names = [
+        one for one in (*OF_THE_FILES, *about(new.task).read) if before.get(one, "") != after.get(one, "")
+    ]
     names = [one for one in names if one not in READ_LESS or after.get(one) not in (None, READ_LESS[one])]
     if agreed.has_own_data and not new.has_own_data:  # details are replaced only in a member's own text
         names.append("data")
@@ -54,17 +54,20 @@ def rising(agreed: Manifest, new: Manifest) -> list[str]:
 def _rising_costs(agreed: Manifest, new: Manifest) -> list[str]:
     if new.experiment is not None:  # its code and its settings can do anything
         return ["time", "traffic"]
-    if agreed.task != "text" and _fixed_settings(agreed) == _fixed_settings(new):  # after `swarm add`
-        is_same = agreed.task_config.get("columns") == new.task_config.get("columns")
-        return [] if is_same else ["of your columns"]
+    task = about(agreed.task)
+    if task.widened and _fixed(agreed) == _fixed(new):  # after `swarm add`
+        return task.more_needed(agreed.task_config, new.task_config)
     if agreed.plan is None or new.plan is None:  # nothing was said, so anything may be more
         return ["time", "traffic"]
     before = _costs(agreed)
     return [name for name, cost in _costs(new).items() if cost > MARGIN * before[name]]
 
 
-def _fixed_settings(manifest: Manifest) -> Settings:
-    return {name: one for name, one in manifest.task_config.items() if name not in WIDENED}
+def _fixed(manifest: Manifest) -> tuple[Settings, Summaries]:
+    widened = about(manifest.task).widened
+    return {
+        name: one for name, one in manifest.task_config.items() if name not in widened
+    }, manifest.summaries
 
 
 def _costs(manifest: Manifest) -> dict[str, float]:

@@ -435,3 +435,10 @@ def is_mixing(effect: Effect) -> bool:
 def digest(effects: list[Effect]) -> bytes:
     """Encode effects so that traces and replays can compare them byte for byte."""
     return msgspec.msgpack.encode(effects)
+
+
+REOPENED = Note("reopened")
+"""Takes a finished node back to work, and tells the daemon to start the trainer again."""
+
+TRAIN_TAG = "train"
+"""Stands for the tag that `Train` and `Trained` lack. A failed one has it."""

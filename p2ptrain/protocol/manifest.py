@@ -10,6 +10,7 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.experiment import Experiment
 from p2ptrain.protocol.messages import Natural, Number
 from p2ptrain.protocol.schedule import Corners
+from p2ptrain.protocol.traits import Summaries, Traits
 from p2ptrain.protocol.validation import explain
 from p2ptrain.protocol.version import PROTOCOL
 
@@ -118,6 +119,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     protocol: the protocol's number when the manifest was made. Only `migrations/` goes by it.
     pins_version: `task_version` is that of the founder's own task, and `task_config` has all its settings.
     experiment: what else is signed of such a task.
+    traits: what the task has declared for `task_config`.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -149,6 +151,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     protocol: Natural = PROTOCOL
     pins_version: bool = False
     experiment: Experiment | None = None
+    traits: Traits = Traits()
 
     @property
     def best_by(self) -> str:
@@ -162,7 +165,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def has_race(self) -> bool:
-        """Whether the run opens with a search for the learning rate; see `strategies/gossip/_race`."""
+        """Whether the run opens with a search for the learning rate; see `strategies/gossip/race`."""
         return self.strategy == "gossip" and bool(self.strategy_config.get("race"))
 
     @property
@@ -216,11 +219,6 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.reads_files and self.task_config.get("data") == SHARED
 
     @property
-    def divides_data(self) -> bool:
-        """Whether members tell each other what they have read of the shared text, and jump over that."""
-        return self.has_history and self.shares_data and self.task == "text"
-
-    @property
     def needs_files(self) -> bool:
         """Whether each member must bring files."""
         return self.reads_files and not self.shares_data
@@ -233,52 +231,11 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.needs_files and self.task_config.get("data") != "same"
 
     @property
-    def fine_tunes(self) -> bool:
-        """Whether adapters or a head are trained on a frozen base."""
-        settings = self.task_config
-        if self.is_attached:
-            return self.has_own_data and "frozen" in settings
-        return self.reads_files and bool(settings.get("lora") or settings.get("freeze"))
-
-    @property
-    def solves_head(self) -> bool:
-        """Whether the head is solved from summaries of the members' pictures; see `node/ending/solved`."""
-        return self.task == "pictures" and self.has_own_data and self.task_config.get("head") == "solved"
-
-    @property
-    def only_solves(self) -> bool:
-        """Whether that is the whole run, so that nobody takes a step."""
-        return self.solves_head and bool(self.task_config.get("freeze"))
-
-    @property
-    def combines_adapters(self) -> bool:
-        """Whether members train adapters on their chats apart, and combine them through their summaries."""
-        return self.task == "text" and self.has_own_data and self.task_config.get("combine") is True
-
-    @property
-    def summarises_rows(self) -> bool:
-        """Whether tables leave summaries, in case their owners never meet; see `node/ending/apart.py`."""
-        is_pooled = self.task == "table" and self.learns_from_all and not self.has_history
-        return is_pooled and self.has_own_data and bool(self.task_config.get("cluster_min"))
-
-    @property
-    def has_summaries(self) -> bool:
-        return self.solves_head or self.combines_adapters or self.summarises_rows
-
-    @property
-    def runs_no_strategy(self) -> bool:
-        """Whether the summaries carry all that members learn."""
-        return self.only_solves or self.combines_adapters
-
-    @property
-    def needs_meeting(self) -> bool:
-        """Whether members learn from each other's files only while they are online together."""
-        return self.needs_files and self.has_own_data and not (self.has_history or self.runs_no_strategy)
-
-    @property
-    def pretrains_on_own_texts(self) -> bool:
-        """Whether a GPT is trained from scratch, and each member brings a text."""
-        return self.has_own_data and self.task == "text" and not self.task_config.get("model")
+    def summaries(self) -> Summaries:
+        """What the members' summaries are for. A spare one serves only members that must meet."""
+        wanted = self.traits.summaries
+        is_useful = wanted is not Summaries.SPARE or (self.learns_from_all and not self.has_history)
+        return wanted if self.has_own_data and is_useful else Summaries.NONE
 
     @property
     def has_alike_parts(self) -> bool:
@@ -300,18 +257,6 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         if self.strategy == "federated":
             return self.strategy_config.get("mode", "horizontal") == "horizontal"
         return self.has_history
-
-    @property
-    def has_common_model(self) -> bool:
-        """Whether the run ends with one model, which a member without data or a script can export too."""
-        is_personal = self.by_columns or self.strategy_config.get("mode") == "transfer"
-        is_for_all = self.has_comparable_losses or self.learns_from_all or self.has_summaries
-        return is_for_all and not (is_personal or self.is_attached)
-
-    @property
-    def ends_with_snapshot(self) -> bool:
-        """Whether the history ends by itself, in a snapshot of the whole model: it has no buffers."""
-        return self.has_history and bool(self.tokens)
 
     @property
     def answers(self) -> Literal["one", "all"]:

@@ -1,4 +1,4 @@
-"""What members say about their summaries, of pictures or of an adapter; see `node/ending/solved/`.
+"""What members say about their summaries; see `strategies/summaries/`.
 
 Each member has one `Entry`, which it signs anew whenever it changes. Fields may only be appended.
 """
@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from p2ptrain.protocol import limits
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import TAG_BYTES, Natural, PeerName, Piece, Verdict
 from p2ptrain.protocol.types import BlobId, clean
 
@@ -19,50 +19,28 @@ FOLDER = "head"
 AUTHORS_MAX = 128
 """The members whose summaries are kept. Those that joined first have the places."""
 
-FEATURES_MAX = 4096
-"""The widest input of a head: that of VGG. Its matrix takes 134 MB while a summary is made."""
-
-DIRECTIONS_MAX = 64
-"""More directions reveal more, and have not made a head more accurate (measured)."""
-
-CLASS_MIN = 3
-"""The mean of one picture is that picture's features, and whoever has one of two can work out the other."""
-
-TABLE_BYTES_MAX = 16 * limits.MIB
-"""The largest summary of a table. That of the usual network with 10,000 inputs takes 9 MB."""
-
 ONLY_SUMMARIES = 1
 """A command that allows a fetch so few bytes wants no weights."""
 
 ABSENT_SHOWN = 8
 
 
-def absence(classes: Sequence[str]) -> str:
+def absence(classes: Sequence[str], examples: str) -> str:
     """Say that no summary has these classes."""
     names = ", ".join(map(clean, classes[:ABSENT_SHOWN]))
     more = f" and {len(classes) - ABSENT_SHOWN:,} more" if len(classes) > ABSENT_SHOWN else ""
-    return f"the model cannot answer {names}{more}: no member's summary has such pictures"
+    return f"the model cannot answer {names}{more}: no member's summary has such {examples}"
 
 
 ADAPTER_DIRECTIONS = 128
 """Of each layer's inputs, in the summary of an adapter. Half as many cost up to five points (measured)."""
 
 
-def adapter_bytes_max(parameters: int, rank: int) -> int:
-    """Return the size of the largest summary of an adapter, whose values take two bytes."""
-    return limits.MIB + 2 * parameters * (2 + ADAPTER_DIRECTIONS // max(1, rank))
-
-
-def summary_bytes_max(classes: int) -> int:
-    """Return the size of the largest summary: a row of float32 for each class and direction, and one more."""
-    return 2 * limits.KIB + 4 * (FEATURES_MAX + 2) * (classes + DIRECTIONS_MAX + 1)
-
-
 class Tuned(Struct, frozen=True, array_like=True):
     """The fine-tuned weights for which a member wants the head to be solved again.
 
     rank: how many members had scored them, and its steps, if the author proposes them; None if it agrees.
-    summary: of the author's pictures as these weights see them; None until all authors name the same weights.
+    summary: of the author's examples as these weights see them; None until all authors name the same weights.
     verdict: on the head that is solved from all such summaries.
     """
 
@@ -105,7 +83,7 @@ class Entry(Struct, frozen=True, array_like=True):
 
     data: changes when its files do, and tells nothing else.
     examples: those in its summary.
-    summary: of its pictures as the pretrained model sees them, or of its adapter. None if it gives none.
+    summary: of its examples as the pretrained model sees them, or of its adapter. None if it gives none.
     verdict: on the head that is solved from all such summaries. It names them by `name_of`.
     """
 
@@ -122,6 +100,12 @@ class Entry(Struct, frozen=True, array_like=True):
     def files(self) -> list[Piece]:
         """The summaries that are passed on with this entry."""
         return list(filter(None, (self.summary, self.tuned.summary if self.tuned else None)))
+
+
+def bytes_max(manifest: Manifest) -> int:
+    """Return the size of the largest summary that members take."""
+    traits, parameters = manifest.traits, manifest.plan.parameters if manifest.plan else 0
+    return traits.summary_bytes + traits.summary_bytes_per_parameter * parameters
 
 
 def blobs_of(summaries: Iterable[Piece | None]) -> tuple[BlobId, ...]:

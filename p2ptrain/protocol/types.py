@@ -117,6 +117,12 @@ def remember[K, V](recent: dict[K, V], key: K, value: V, limit: int) -> None:
         del recent[next(iter(recent))]
 
 
+def either(choices: Iterable[str]) -> str:
+    """Join choices as in `a, b or c`."""
+    *first, last = choices
+    return f"{', '.join(first)} or {last}" if first else last
+
+
 def plural(number: int, noun: str) -> str:
     """Format a number with a singular or plural noun."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec import Struct
 
-from p2ptrain.node.ending.contract import REOPENED
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import (
+    REOPENED,
     Adopt,
     Combine,
     Effect,

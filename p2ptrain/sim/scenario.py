@@ -28,6 +28,7 @@ from p2ptrain.sim.invariants import InvariantChecker
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.world import MakeLearner, World
+from p2ptrain.trainer.file_tasks import with_traits
 
 NEWS_AGE_S = 15.0
 """`informed_share` counts the peers that know the best report from this long ago."""
@@ -139,7 +140,7 @@ class SimSummary(Struct, frozen=True):
 def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules | None = None) -> World:
     """Build a scenario's world. `learner` and `rules` replace the manifest's task and strategy."""
     contact = Contact(CERTIFICATE, ("simulated",)) if scenario.introduce else None
-    first = node_setup(scenario.manifest, peer_number(0), contact=contact, rules=rules)
+    first = node_setup(with_traits(scenario.manifest), peer_number(0), contact=contact, rules=rules)
     setups = [replace(first, me=peer_number(n), seed=own_seed(scenario, n)) for n in range(scenario.peers)]
     learner = learner or learners(scenario)
     return World(

@@ -23,6 +23,7 @@ from p2ptrain.sim.liars import SimSharedWeights
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.trainer.data.row_names import are_names, pack, unpack
 from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.file_tasks import with_traits
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import PipelineSide, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
@@ -40,7 +41,9 @@ SCORE = "score"
 def setup_of(manifest: Manifest, number: int, device: str = "cpu") -> Setup:
     """Return the trainer setup for the n-th member. Its work is too small to gain from more threads."""
     costs = weighs_layers(settings(load(manifest.strategy), manifest))
-    return Setup.of(manifest, peer_seed=number, slot=number, device=device, threads=1, costs=costs)
+    return Setup.of(
+        with_traits(manifest), peer_seed=number, slot=number, device=device, threads=1, costs=costs
+    )
 
 
 def _parts(setup: Setup) -> LearnerParts:

@@ -73,8 +73,8 @@ Installer = Literal["uv tool", "pipx", "uv pip", "pip"]
 def extras_for(manifest: Manifest) -> tuple[str, ...]:
     """Return the extras without which nobody can train in this swarm."""
     model = manifest.task_config.get("model", "resnet50" if manifest.task == "imagenet_synthetic" else "")
-    if manifest.task in ("text", "pictures"):
-        return ("models",) if model else ()
+    if manifest.traits.has_base:
+        return ("models",)
     return ("zoo",) if manifest.task in ZOO_TASKS and model in ZOO_MODELS else ()
 
 

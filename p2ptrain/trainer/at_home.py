@@ -9,13 +9,11 @@ from typing import Any, NamedTuple
 import torch
 from msgspec.structs import replace
 from torch import Tensor
-from torch.utils.data import TensorDataset
 
 from p2ptrain.protocol.effects import Train
-from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.trainer import interruption
 from p2ptrain.trainer.activity import doing
-from p2ptrain.trainer.data.loader import BatchLoader, Selection, Splits
+from p2ptrain.trainer.data.loader import Splits
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
@@ -29,17 +27,10 @@ PERSONAL_RATE = 0.5
 """The common model goes on at this share of the learning rate (measured on texts)."""
 
 PERSONAL_SHARE, PERSONAL_STEPS = 0.25, 100
-"""It takes this share of a table's usual steps, or so many for other tasks."""
-
-NEWEST_JUDGES = 5
-"""Of the newest rows, one in so many is held out."""
-
-NEWEST_TIMES, SMOOTH_TIMES, SMOOTH_EFFORT = 2, 5, 2.0
-"""The others count so many times. A network without waves is too smooth to follow them: it takes the second
-figure, and its steps and its rate are multiplied by the third (measured)."""
+"""It takes this share of the task's usual steps, or so many if it names none."""
 
 ALONE_STEPS = 2000
-"""For a table's swarm whose settings name no usual steps."""
+"""For a swarm whose settings name no usual steps."""
 
 
 class Outcome(NamedTuple):
@@ -63,33 +54,9 @@ def personal(
     return _train(trainer, task, cfg, splits, steps, "training on your own files")
 
 
-def with_newest(task: Task, cfg: Any, setup: Setup, splits: Splits, weights: Tensor) -> Outcome:
-    """Train a table's model on from these weights, on its test rows too. Some of those choose the step."""
-
-    def selection(*parts: Any) -> Selection:
-        rows = TensorDataset(*map(torch.cat, zip(*parts, strict=True)))
-        return Selection(BatchLoader(rows, weights.device), torch.arange(len(rows)))
-
-    is_judge = torch.arange(len(splits.test)) % NEWEST_JUDGES == 0
-    judges, newest = (splits.test.take(one.nonzero()[:, 0]) for one in (is_judge, ~is_judge))
-    validation = splits.validation.take(slice(None))
-    times, effort = (NEWEST_TIMES, 1.0) if cfg.waves else (SMOOTH_TIMES, SMOOTH_EFFORT)
-    if cfg.data == SHARED:  # every member has the held-out rows, and few have all others
-        mixed = selection(validation, newest), selection(judges)
-    else:
-        mixed = (
-            selection(splits.training.take(slice(None)), *[newest] * times),
-            selection(validation, judges),
-        )
-    alike = replace(setup, peer_seed=0, slot=0)  # members with the same rows get the same weights
-    return personal(
-        task, cfg, alike, splits._replace(training=mixed[0], validation=mixed[1]), weights, effort
-    )
-
-
 def alone(task: Task, cfg: Any, setup: Setup, splits: Splits, device: torch.device) -> Outcome:
-    """Train a table's network from its first weights, as if nobody else had joined."""
-    steps = min(filter(None, (setup.steps, cfg.usual_steps or ALONE_STEPS)))
+    """Train a network from its first weights, as if nobody else had joined."""
+    steps = min(filter(None, (setup.steps, getattr(cfg, "usual_steps", 0) or ALONE_STEPS)))
     trainer = _trainer(task, cfg, replace(setup, steps=steps), splits, device)
     return _train(trainer, task, cfg, splits, steps, "training on your files alone, to compare")
 

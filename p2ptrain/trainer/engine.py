@@ -149,8 +149,8 @@ class Engine:
             self.weights.usual_norm = self._columns.usual_norm
         self._head: HeadSolver | None = None
         if parts.head is not None and isinstance(self._trainer, Trainer):
-            solver = HeadSolver if setup.task == "pictures" else AdapterSolver
-            self._head = solver(parts.head, self._trainer, self.weights, summaries())
+            solver = HeadSolver if setup.traits.summaries.give_head else AdapterSolver
+            self._head = solver(parts.head, self._trainer, self.weights, summaries(), setup.traits.examples)
         self._memory = b""
         self._best_by, self._best_merit = setup.experiment.best_by if setup.experiment else "", -math.inf
         self._adopted: Ref = OWN

@@ -26,7 +26,7 @@ class StoredSummaries(NamedTuple):
 
 
 class Head(Protocol):
-    """A picture model's last layer, or a chat model's adapter, which is solved from members' summaries."""
+    """The part of a model, such as its last layer or an adapter, that is solved from members' summaries."""
 
     def stamp(self) -> str:
         """Return a digest that changes when this member's training examples do."""

@@ -24,13 +24,16 @@ class HeadSolver:
     Both work on a second copy of the model, so that training and evaluations can go on in between.
     """
 
-    _DOING = "summarising your pictures"
+    _DOING = "summarising your {}"
 
-    def __init__(self, head: Head, trainer: Trainer, weights: WeightStore, summaries: BlobStorage) -> None:
+    def __init__(
+        self, head: Head, trainer: Trainer, weights: WeightStore, summaries: BlobStorage, examples: str
+    ) -> None:
         self._head = head
         self._trainer = trainer
         self._weights = weights
         self._summaries = summaries
+        self._doing = self._DOING.format(examples)
         self._fixed: list[Tensor] = []
         self._request: effects.Summarise | None = None
         self._pass: Generator[float, None, tuple[bytes, int] | None] | None = None
@@ -53,7 +56,7 @@ class HeadSolver:
             self._pass = self._head.summarise(self._copy(effect.weights)[0])
             self._request = effect
         self._showing.close()
-        self._activity = self._showing.enter_context(doing(self._DOING, 1))
+        self._activity = self._showing.enter_context(doing(self._doing, 1))
         self.is_summarising = True
 
     def advance(self) -> inputs.Summarised | inputs.LearnFailed | None:
@@ -123,15 +126,17 @@ class HeadSolver:
 
 
 class AdapterSolver(HeadSolver):
-    """The same for an adapter or a table, whose summary holds the trainer's own weights.
+    """The same for a summary that holds the trainer's own weights.
 
     Build it before a checkpoint is loaded.
     """
 
     _DOING = "summarising what it has learnt"
 
-    def __init__(self, head: Head, trainer: Trainer, weights: WeightStore, summaries: BlobStorage) -> None:
-        super().__init__(head, trainer, weights, summaries)
+    def __init__(
+        self, head: Head, trainer: Trainer, weights: WeightStore, summaries: BlobStorage, examples: str
+    ) -> None:
+        super().__init__(head, trainer, weights, summaries, examples)
         self._first = trainer.vector.flat.to("cpu", copy=True)
 
     def _copy(self, weights: BlobId | None) -> tuple[nn.Module, Vector]:

@@ -6,7 +6,7 @@ The choice is written into the run's settings, so that a stored run keeps the re
 from msgspec.structs import replace
 
 from p2ptrain.protocol.manifest import Manifest, Settings
-from p2ptrain.trainer.task import is_file_task
+from p2ptrain.trainer.file_tasks import about
 
 PHOTOS: Settings = {
     "optimizer": "muon",
@@ -16,8 +16,7 @@ PHOTOS: Settings = {
     "augment": True,
     "dropout": 0.0,
 }
-PICTURES: Settings = {"optimizer": "muon"}
-"""Both were chosen on validation data. The small network of `fashion` did worse with Muon (measured)."""
+"""Chosen on validation data. The small network of `fashion` did worse with Muon (measured)."""
 
 FEDERATED: Settings = PHOTOS | {"lr": 0.008, "batch_size": 64, "label_smoothing": 0.1, "warmup": 20}
 """For edition 2 of `federated`, which raises this rate with the number of nodes."""
@@ -74,7 +73,4 @@ def _recipe(task: str, typed: Settings) -> Settings:
         return {}
     if task in PHOTO_TASKS and typed.get("model", "cnn3") in MODELS:
         return PHOTOS
-    if task == "pictures" and is_file_task(task) and not typed.get("model"):
-        has_its_own = typed.get("schema") or typed.get("edition") == 1
-        return {} if has_its_own else PICTURES
-    return {}
+    return about(task).recipe(typed)

@@ -23,8 +23,9 @@ from p2ptrain.trainer import source_files
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.evaluation import Evaluation
 from p2ptrain.trainer.export_files import storable
+from p2ptrain.trainer.file_tasks import is_file_task
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.task import Task, is_file_task
+from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights import plain
 from p2ptrain.trainer.weights.vector import Vector
 

@@ -18,6 +18,7 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
 from p2ptrain.trainer.data_record import DataRecord
 from p2ptrain.trainer.evaluation import evaluation_of
+from p2ptrain.trainer.file_tasks import is_file_task
 from p2ptrain.trainer.head import Head
 from p2ptrain.trainer.interruption import interruptible
 from p2ptrain.trainer.process.messages import SampleReply, Setup
@@ -26,7 +27,7 @@ from p2ptrain.trainer.sampling import gallery_reply, sample
 from p2ptrain.trainer.scoring import predicted_by
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.sentences import whole_sentence
-from p2ptrain.trainer.task import is_file_task, user_code
+from p2ptrain.trainer.task import user_code
 from p2ptrain.trainer.training.data_parallel import HelperProcesses
 from p2ptrain.trainer.training.memory import limit_gpu_memory
 from p2ptrain.trainer.training.optimizer import Number, TrainingState

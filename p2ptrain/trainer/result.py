@@ -238,7 +238,7 @@ class TrainedModel:
         return sample(self.task, self.cfg, self.net, prompt)
 
     def predict(self, source: Path) -> Iterator[Sequence[Any]]:
-        """Yield the predictions for a table or a folder. See `Task.predict`."""
+        """Yield the predictions for a file or a folder. See `Task.predict`."""
         assert self.task.predict is not None
         with evaluating(self.net), user_code("`predict` fails"):
             yield from self.task.predict(self.net, self.cfg, source)
@@ -253,7 +253,7 @@ class TrainedModel:
 
     def save(self, path: Path) -> None:
         """Write the state dict to a new file. Raises OSError or SafetensorError."""
-        facts = metadata_of(self.cfg.edition if self.setup.task == "pictures" and self.task.head else 0)
+        facts = metadata_of(getattr(self.cfg, "named_edition", 0))
         facts |= {"task": self.task.name, "version": self.task.version}
         save_file(storable(self.net.state_dict()), path, facts)
 

@@ -45,8 +45,8 @@ class ResultScorer:
             scorecard_file.write(Path(self._setup.checkpoint_folder), card, weights)
 
     def compare(self, solved_alone: Callable[[], nn.Module] | None) -> None:
-        """Add what this member's files alone give: a head from its own summary, or a table's own network."""
-        if self._scored is None:
+        """Add what this member's files alone give: a head from its own summary, or `Task.alone`."""
+        if self._scored is None or not (solved_alone or self._task.alone):
             return
         card, together = self._scored
         with suppress(Interrupted, P2PTrainError):  # the result counts without it

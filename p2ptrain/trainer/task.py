@@ -22,9 +22,11 @@ from msgspec import Struct
 
 from p2ptrain.protocol.errors import ManifestError, P2PTrainError
 from p2ptrain.protocol.manifest import ATTACHED, SHARED, Settings, read_settings
+from p2ptrain.protocol.traits import Traits
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.mix import Choice
+from p2ptrain.trainer.file_tasks import ENTRY_POINTS, built_in, is_file_task
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -36,11 +38,6 @@ if TYPE_CHECKING:
 
     Loss = Tensor | tuple[Tensor, dict[str, Tensor]]
 
-
-ENTRY_POINTS = "p2ptrain.tasks"
-
-FILE_TASKS = ("text", "pictures", "table")
-"""Built-in tasks that train on the user's files. An installed task of the same name takes precedence."""
 
 LINE_CHARS_MAX = 300
 
@@ -84,7 +81,7 @@ def settings_of(cfg: Any) -> Any:
 class Predicted(NamedTuple):
     """What a model predicts: one of `classes`, or else the column `name` in multiples of `scale`.
 
-    inputs: for a table, the name of the column behind each of the model's inputs.
+    inputs: if rows are predicted, the name of the column behind each of the model's inputs.
     """
 
     classes: Sequence[str] = ()
@@ -134,13 +131,15 @@ class Task:
         predict: `predict(net, cfg, path)` yields a header, then a row for each example in a file or folder.
         token_bytes: `token_bytes(cfg, batches)` returns the mean bytes of the tokens that a language model
             predicts in these batches, which gives its bits per byte.
-        head: `head(cfg)` returns the part of the model that is solved from summaries, or else None. Only the
-            tasks `pictures` and `text` can have one.
+        head: `head(cfg)` returns the part of the model that is solved from summaries, or else None.
+        traits: `traits(cfg)` says what the settings mean for training together, such as that members give
+            summaries. A built-in task has them in its `about.py`.
         alone: `alone(task, cfg)` returns the task and the config that a member would have without the others,
-            and what they predict. Its splits have the same examples. Only the task `table` can have one.
+            and what they predict. Its splits have the same examples.
         supply: `supply(net, cfg, examples)` gives the training data what it needs of the model, which still
             has its first weights.
         best_by: the metric whose highest value chooses a swarm's result, or with a leading `-` its lowest.
+        commands: a `Commands` of `trainer/commands.py`, with what the task does in its own way.
     """
 
     name: str
@@ -167,6 +166,8 @@ class Task:
     alone: Callable[[Task, Any], tuple[Task, Any, Any]] | None = None
     supply: Callable[[nn.Module, Any, Any], None] | None = None
     best_by: str = ""
+    traits: Callable[[Any], Traits] | None = None
+    commands: object = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""
@@ -198,8 +199,8 @@ class Task:
 
 
 def derived_settings(reference: str, manifest_format: int, settings: Settings) -> Settings:
-    """Return a new swarm's complete settings, or raise P2PTrainError. Tables and pictures need no torch."""
-    if reference in ("table", "pictures") and is_file_task(reference):
+    """Return a new swarm's complete settings, or raise P2PTrainError. `inspecting.py` needs no torch."""
+    if reference != "text" and is_file_task(reference):
         module = importlib.import_module(f"p2ptrain.tasks.{reference}.inspecting")
         settings = _completed(reference, module.Config, module.inspect, settings)
         read_settings(module.Config, settings, f"the task {reference}")
@@ -244,11 +245,6 @@ def _inspected(inspect: Callable[[Any], Settings], cfg: Any, *_depends_on: objec
 def known() -> list[str]:
     """Return the names of all built-in and installed tasks without importing them."""
     return sorted({*_built_in(), *_installed()})
-
-
-def is_file_task(reference: str) -> bool:
-    """Return whether a name resolves to one of `FILE_TASKS`."""
-    return reference in FILE_TASKS and reference not in _installed()
 
 
 def check_known(reference: str) -> None:
@@ -312,7 +308,7 @@ def _built_in() -> list[str]:
 
 
 def is_built_in(reference: str) -> bool:
-    return reference in _built_in() and (reference not in FILE_TASKS or is_file_task(reference))
+    return reference in _built_in() and (reference not in built_in() or is_file_task(reference))
 
 
 def _installed() -> dict[str, EntryPoint]:

@@ -47,7 +47,7 @@ def test_the_plan_chooses_what_fits(home, tuning, options, chosen):
     printed = create(home, *tuning, *options)
     manifest = home.folder.manifest()
     assert tuple(name for name in SETTINGS if manifest.task_config.get(name)) == chosen
-    assert ("at most 200 steps for 24 chats" in printed) == manifest.combines_adapters
+    assert ("at most 200 steps for 24 chats" in printed) == (manifest.summaries == "combined")
     if chosen == SETTINGS[:2]:
         assert manifest.steps == 200
 
@@ -70,7 +70,7 @@ def test_a_large_file_takes_turns_only_if_an_evening_is_too_short(
     monkeypatch.setattr(chat_steps, "PASSES", passes)
     create(home, *tuning, "--set=lora=8", "--people=2")
     manifest = home.folder.manifest()
-    assert (manifest.strategy, manifest.combines_adapters) == (strategy, strategy == "gossip")
+    assert (manifest.strategy, (manifest.summaries == "combined")) == (strategy, strategy == "gossip")
 
 
 def test_a_friends_larger_file_lengthens_the_run_once(home, tuning, tmp_path, monkeypatch):

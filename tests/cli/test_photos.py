@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from p2ptrain.operations.results.sorting import Sorter, folder_names
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.pictures.answering import Answer
+from p2ptrain.tasks.pictures.sorting import Sorter, folder_names
 from tests.cli.friends import said, solved_from
 from tests.own_files import own_cache, write_pictures, write_resnet
 

@@ -43,3 +43,22 @@ def test_a_manifest_of_a_later_protocol_asks_for_an_update():
     with pytest.raises(ManifestError) as refusal:
         read_manifest(replace(today, protocol=PROTOCOL + 1).encode())
     assert "update" in refusal.value.hint
+
+
+@pytest.mark.parametrize(
+    ("task", "settings", "summaries"),
+    [
+        ("pictures", {"head": "solved", "model": "a", "freeze": True}, "solved"),
+        ("pictures", {"head": "solved", "model": "a"}, "tuned"),
+        ("pictures", {"head": "trained", "model": "a"}, ""),
+        ("text", {"model": "a", "lora": 8, "combine": True}, "combined"),
+        ("text", {"model": "a", "lora": 8, "combine": True, "data": "shared"}, ""),
+        ("table", {"cluster_min": 10}, "spare"),
+        ("table", {"cluster_min": 10, "data": "same"}, ""),
+        ("table", {}, ""),
+    ],
+)
+def test_a_manifest_without_traits_gets_those_of_its_settings(task, settings, summaries):
+    stored = {"name": "old", "task": task, "task_config": {"schema": "blob:none", **settings}, "protocol": 2}
+    assert read(**stored).summaries == summaries
+    assert read(**stored, traits={}).summaries == ""

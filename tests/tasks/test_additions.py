@@ -43,7 +43,7 @@ def warning():
 
 def test_a_request_names_what_is_new_but_nothing_rare(tmp_path, use, founded):
     use(write_table(tmp_path / "friend.csv", other_customers(label="Paused")))
-    found = table_task.additions(table_task.task.configure(founded))
+    found = table_task.task.commands.additions(table_task.task.configure(founded))
     assert found.classes == ("Paused",)
     assert found.categories == {"Plan": ("Gold",)}
     assert [one.name for one in found.columns] == ["calls"]
@@ -78,8 +78,10 @@ def test_the_wider_model_scores_the_founders_rows_as_before(tmp_path, use, found
     old = table_task.model(before).eval()
     expected = old(table_task.data(before, "test").tensors[0])
     use(write_table(tmp_path / "friend.csv", other_customers(label="Paused")))
-    after = table_task.task.configure(founded | table_task.widened(before, table_task.additions(before)))
-    assert not table_task.additions(after)
+    after = table_task.task.configure(
+        founded | table_task.task.commands.widened(before, table_task.task.commands.additions(before))
+    )
+    assert not table_task.task.commands.additions(after)
     assert 2 in table_task.data(after, "train").tensors[1]
 
     new = table_task.model(after).eval()

@@ -11,13 +11,15 @@ from p2ptrain.data.tokens import examples
 from p2ptrain.models import packing
 from p2ptrain.models.chats import adapters, comparing, rehearsal, replies
 from p2ptrain.protocol.effects import Evaluate, Solve, Split, Summarise, Train
+from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.protocol.scorecard import LEARNT
-from p2ptrain.protocol.summaries import adapter_bytes_max
+from p2ptrain.protocol.summaries import bytes_max
 from p2ptrain.protocol.types import OWN, SOLVED
 from p2ptrain.tasks import text
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.file_tasks import with_traits
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
@@ -197,7 +199,9 @@ def test_the_combined_adapter_answers_both_friends_and_their_mean_does_not(tmp_p
         engines.append(engine := engine_of(cfg, summaries=lambda: store))
         engine.perform(Train(80, round=1))
         summaries.append(engine.perform(Summarise("own")).summary)
-    assert summaries[0].size_bytes < adapter_bytes_max(engines[0].ready().parameters, 8)
+    plan = Plan(parameters=engines[0].ready().parameters, device="cpu", step_s=1.0)
+    manifest = with_traits(Manifest(name="chats", task="text", task_config=settings_of(cfg), plan=plan))
+    assert summaries[0].size_bytes < bytes_max(manifest)
 
     def right(engine, ref):
         return engine.perform(Evaluate("see", (ref,), Split.TEST)).answers[0]

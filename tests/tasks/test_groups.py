@@ -82,7 +82,7 @@ def test_the_rows_of_one_identifier_share_a_split(tmp_path, capsys, heading, spe
     assert f"{count} values of `{heading}`" in capsys.readouterr().err
     assert are_apart(patients_in(cfg))
     assert cfg.columns == "pulse"
-    assert not table_task.additions(cfg)
+    assert not table_task.task.commands.additions(cfg)
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,11 @@ from stdnum import ean, luhn
 
 from benchmarks.training import details as benchmark
 from p2ptrain.data.personal import accounts
-from p2ptrain.data.personal.columns import identifies
 from p2ptrain.data.personal.replacing import REACH_CHARS, Replacer
 from p2ptrain.data.personal.rules import Rules
 from p2ptrain.data.records.kinds import Completion, Conversation, with_texts
 from p2ptrain.tasks.table import task as table_task
+from p2ptrain.tasks.table.identifying import identifies
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import ROOT
 from tests.own_files import orders, own_cache, people, write_table  # noqa: F401
@@ -410,8 +410,8 @@ def test_a_request_has_no_identifiers_unless_this_member_names_them(tmp_path):
     cfg = inspected(write_table(tmp_path / "ours.csv", ours), target="late", keep="customer")
     theirs = people(20, seed=1)
     folders.set_user_data(str(write_table(tmp_path / "theirs.csv", orders(theirs))))
-    assert not table_task.additions(cfg)
-    offered = table_task.additions(cfg, ["customer", "email"])
+    assert not table_task.task.commands.additions(cfg)
+    offered = table_task.task.commands.additions(cfg, ["customer", "email"])
     assert [one.name for one in offered.columns] == ["email"]
     assert all(one.name in " ".join(" ".join(offered.lines()).split()) for one in theirs)
 

@@ -8,14 +8,16 @@ import torch
 
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.summaries import summary_bytes_max
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import SOLVED, hash_blob
 from p2ptrain.tasks.pictures import classifier, solving, summary
 from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.about import summary_bytes_max
 from p2ptrain.tasks.pictures.index import find_pictures
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.file_tasks import with_traits
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
@@ -171,7 +173,8 @@ def settings(tmp_path):
 
 def engine_of(settings):
     summaries = MemoryBlobs()
-    setup = Setup(task="pictures", task_config=pictures_task.task.completed(settings), device="cpu")
+    manifest = Manifest(name="photos", task="pictures", task_config=pictures_task.task.completed(settings))
+    setup = Setup.of(with_traits(manifest), device="cpu")
     return Engine(setup, MemoryBlobs(), summaries=lambda: summaries), summaries
 
 

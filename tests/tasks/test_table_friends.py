@@ -9,9 +9,9 @@ from safetensors.torch import load, save
 
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import setup_of
-from p2ptrain.tasks.table import summary
+from p2ptrain.tasks.table import newest, own_model, summary
 from p2ptrain.tasks.table.task import task
-from p2ptrain.trainer import at_home, own_model, result, scoring, swarm_files
+from p2ptrain.trainer import at_home, result, scoring, swarm_files
 from p2ptrain.trainer.data import folders, loader
 from tests.own_files import own_cache, write_table  # noqa: F401
 from tests.tasks.table_files import KINDS, kinds_of_rows
@@ -106,6 +106,6 @@ def test_the_newest_rows_are_learnt_after_a_change(tmp_path, jump):
     ]
     model = founded(tmp_path, rows := [["day", "price", "sold"], *rows])
     train(model, splits := bring(model, tmp_path / "founder.csv", rows))
-    assert own_model.has_drifted(model, splits) == bool(jump)
-    net = at_home.with_newest(task, model.cfg, model.setup, splits, model.vector.flat).trainer.net
+    assert newest.has_drifted(model, splits) == bool(jump)
+    net = newest.with_newest(task, model.cfg, model.setup, splits, model.vector.flat).trainer.net
     assert scoring.answers_of(net, task, model.cfg, splits.test).costs.mean().sqrt() < 15

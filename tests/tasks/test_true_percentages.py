@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.summaries import FEATURES_MAX, summary_bytes_max
 from p2ptrain.tasks.pictures import solving, summary, trial
+from p2ptrain.tasks.pictures.about import FEATURES_MAX, summary_bytes_max
 
 FEATURES = 96
 

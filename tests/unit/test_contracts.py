@@ -1,9 +1,11 @@
 """Imports follow the layers of the architecture."""
 
 import ast
+import pkgutil
 import re
 import subprocess
 import sys
+from dataclasses import fields
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -11,7 +13,7 @@ import grimp
 import pytest
 
 import p2ptrain.strategies
-from p2ptrain.node.strategies import names
+from p2ptrain.node.strategies import SUMMARIES, names
 
 REPOSITORY = Path(__file__).parents[2]
 HEAVY = ("torch", "asyncio", "aiohttp", "cryptography", "numpy", "safetensors", "socket", "ssl", "logging")
@@ -39,7 +41,7 @@ def test_a_node_in_a_fresh_process_loads_nothing_heavy(modules: str) -> None:
     assert done.stdout.split() == []
 
 
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", [*names(), SUMMARIES])
 def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
     (folder,) = p2ptrain.strategies.__path__
     files = [*Path(folder).glob(f"{name}.py"), *Path(folder).glob(f"{name}/**/*.py")]
@@ -100,3 +102,58 @@ def test_only_the_migrations_name_a_release() -> None:
     for file in (one for one in source_files() if "migrations" not in one.parts):
         text = (REPOSITORY / file).read_text("utf-8")
         assert not re.search(r"(?<![\w.\"])0\.[1-6]\.[01](?![\w\"]|\.\d)", text), file
+
+
+OPTIONAL_TASKS = ("table", "pictures")
+MAY_NAME_TASKS = ("tasks", "data", "models", "migrations")
+
+
+def task_names_in(source: str, settings: set[str]) -> list[str]:
+    """Return where code imports one of those tasks, has its name, or looks up one of these settings."""
+    tasks = "|".join(OPTIONAL_TASKS)
+    tree = ast.parse(source)
+    prose = [one.value for one in ast.walk(tree) if isinstance(one, ast.Expr)]
+    found = []
+    for node in ast.walk(tree):
+        match node:
+            case ast.ImportFrom() | ast.Import():
+                is_named = re.search(rf"tasks(\.| import .*)({tasks})\b", ast.unparse(node))
+            case ast.Constant(value=str(text)) if node not in prose:
+                is_named = re.search(rf"^({tasks})$|tasks\.({tasks})\b", text)
+            case ast.Subscript(value=owner, slice=key) | ast.Call(ast.Attribute(owner, "get"), [key, *_]):
+                is_settings = re.search("task_config|settings", ast.unparse(owner))
+                is_named = is_settings and isinstance(key, ast.Constant) and key.value in settings
+            case _:
+                continue
+        if is_named:
+            found.append(f"{node.lineno}: {ast.unparse(node)}")
+    return found
+
+
+def settings_of_optional_tasks() -> set[str]:
+    """Return the settings that they have, and `text` does not."""
+    configs = [f"p2ptrain.tasks.{task}.config:Config" for task in OPTIONAL_TASKS]
+    own = {one.name for config in configs for one in fields(pkgutil.resolve_name(config))}
+    return own - {one.name for one in fields(pkgutil.resolve_name("p2ptrain.data.config:Config"))}
+
+
+def test_the_core_names_neither_tables_nor_pictures() -> None:
+    settings = settings_of_optional_tasks()
+    files = [one for one in source_files() if one.parts[1] not in MAY_NAME_TASKS]
+    found = {one: task_names_in((REPOSITORY / one).read_text("utf-8"), settings) for one in files}
+    assert {file: lines for file, lines in found.items() if lines} == {}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "x = manifest.task == 'table'",
+        "from p2ptrain.tasks.pictures.model import head",
+        "from p2ptrain.tasks import text, table",
+        "x = import_module('p2ptrain.tasks.table.task')",
+        "x = manifest.task_config.get('cluster_min')",
+        "x = settings['class_min']",
+    ],
+)
+def test_such_a_name_is_noticed(line: str) -> None:
+    assert task_names_in(line, settings_of_optional_tasks())

@@ -22,6 +22,7 @@ from p2ptrain.system.installation import (
     public_url,
     shell_line,
 )
+from p2ptrain.trainer.file_tasks import with_traits
 from p2ptrain.trainer.libraries import check_installed
 
 ROOT = Path(__file__).parents[2]
@@ -44,7 +45,7 @@ GPU = {"torch": "2.13.0+cu126", "torchvision": "0.28.0+cu126", "matplotlib": "3.
     ],
 )
 def test_a_swarm_asks_only_for_the_extras_that_it_needs(task, settings, extras):
-    assert extras_for(Manifest(name="x", task=task, task_config=settings)) == extras
+    assert extras_for(with_traits(Manifest(name="x", task=task, task_config=settings))) == extras
 
 
 def test_the_install_line_names_the_source_the_extras_and_the_back_end():

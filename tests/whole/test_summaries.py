@@ -11,8 +11,9 @@ from p2ptrain.daemon.training import summaries as exchange
 from p2ptrain.daemon.training.summaries import SummaryExchange
 from p2ptrain.home import summaries
 from p2ptrain.protocol.messages import Piece
-from p2ptrain.protocol.summaries import Tuned, summary_bytes_max
+from p2ptrain.protocol.summaries import Tuned
 from p2ptrain.protocol.types import hash_blob, short
+from p2ptrain.tasks.pictures.about import summary_bytes_max
 from tests.whole.friends import FROZEN, OWN_FILES, SCHEMA, TUNED, check, inside
 from tests.whole.loop import HERE
 

@@ -49,8 +49,8 @@ from p2ptrain.protocol.manifest import AUTO, SHARED
 from p2ptrain.protocol.validation import Count
 from p2ptrain.system.installation import shell_line
 from p2ptrain.trainer.data import mix
+from p2ptrain.trainer.file_tasks import is_file_task
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:
     from p2ptrain.planning.bases import Recommendation

@@ -36,8 +36,9 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.scorecard import LEARNT, Scorecard
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer import scorecard_file
+from p2ptrain.trainer.commands import Findings, commands_of
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.task import is_file_task
+from p2ptrain.trainer.file_tasks import is_file_task
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -113,7 +114,7 @@ def evaluate(
     from p2ptrain.operations.results import answers, by_source, whole_file
 
     cfg: Any = parse_settings(task_set)
-    of_labels: list[str] = []
+    findings = Findings()
     if model:
         metrics: dict[str, Any] = {"task": "text", "split": "all", "step": None} | whole_file.measure_other(
             model, context or 0, cfg, device
@@ -157,13 +158,10 @@ def evaluate(
                 metrics["comparison"] = comparison
         if result.task.name == "text":
             metrics["context"] = context or cfg.context
-        if result.task.name == "pictures" and result.summaries and not (data or personal):
-            from p2ptrain.cli.common.photos import doubt_lines
-            from p2ptrain.operations.results.photos import doubts
-
+        if not (data or personal):
             with waiting("evaluating"):
-                metrics["doubtful_labels"] = doubts(result)
-            of_labels = doubt_lines(metrics["doubtful_labels"])
+                findings = commands_of(result.task).findings(result)
+            metrics |= findings.fields
     others = [whole_file.measure_other(one, metrics["context"], cfg, device) for one in beside]
     lines = [*map(_described, [metrics, *others]), *map(by_source.described, metrics.get("sources", ()))]
     lines += filter(None, [scores.own_metrics(metrics.get("metrics", {}))])
@@ -176,7 +174,7 @@ def evaluate(
         stored = home_result.read(find_swarm(home, swarm))
         lines += filter(None, [scores.unseen(stored.result.unseen if stored else None)])
     lines += [clean(one, LINE_CHARS_MAX) for one in metrics.get("caveats", ())]
-    lines += of_labels
+    lines += findings.lines
     text = "\n".join([*lines, *(answers.lines(metrics["comparison"]) if "comparison" in metrics else ())])
     if not (data or task or model) and _has_other_files(find_swarm(home, swarm)):
         say("this is on your own files; `p2ptrain status` has the score on all members' files")

@@ -37,6 +37,7 @@ from p2ptrain.operations.results.personal import adapt, check_possible, learn_he
 from p2ptrain.operations.results.push import check_can_push, push
 from p2ptrain.operations.results.visiting import is_visitor
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.trainer import file_tasks
 from p2ptrain.trainer.data.folders import parse_path
 
 if TYPE_CHECKING:
@@ -116,8 +117,7 @@ def export(
             Invites(find_swarm(home, swarm)).check_may_open()
             warn("this model has read private files, and with --public anyone can find out what they hold")
             confirm("Upload it in public?", yes or not sys.stdin.isatty())
-        is_timm = manifest.task == "pictures" and manifest.task_config.get("model")
-        form = form or ("transformers" if manifest.task == "text" else "timm" if is_timm else "state_dict")
+        form = form or file_tasks.about(manifest.task).hub_form(manifest.task_config)
     path = parse_path("model" if form and out == DEFAULT_OUTPUT else out)
     if form:
         check_folder(outputs(), path, form)

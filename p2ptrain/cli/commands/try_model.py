@@ -1,10 +1,8 @@
-"""`try`: run the model on a prompt, a picture, a table or a folder."""
+"""`try`: run the model on a prompt, a file or a folder."""
 
 import math
 import os
 import sys
-from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
@@ -14,7 +12,7 @@ from p2ptrain.cli.common.loading import attached_swarm, load_model
 from p2ptrain.cli.common.options import (
     device_option,
 )
-from p2ptrain.cli.common.output import say
+from p2ptrain.cli.common.output import say, warn
 from p2ptrain.cli.common.predictions import check_predictions, write_predictions
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.control.api import TEMPERATURE_MAX
@@ -35,13 +33,10 @@ from p2ptrain.operations.results.sampling import (
 )
 from p2ptrain.operations.tasks.loading import load_torch
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.types import TURN, clean
+from p2ptrain.protocol.types import TURN, clean, either
+from p2ptrain.trainer import file_tasks
+from p2ptrain.trainer.commands import Terminal, TryRequest, commands_of
 from p2ptrain.trainer.data.folders import parse_path
-from p2ptrain.trainer.task import is_file_task
-
-if TYPE_CHECKING:
-    from p2ptrain.trainer.result import TrainedModel
-
 
 LINES_MAX = 200
 
@@ -94,8 +89,9 @@ def try_(
     swarm, prompt = _split_swarm_and_prompt(home, list(words)) if task is None else (None, " ".join(words))
     if personal:
         _check_personal(home, swarm, task or weights)
-    if sort and (task or find_swarm(home, swarm).manifest().task) != "pictures":
-        raise ConfigError("--sort needs the task `pictures`", "leave it out")
+    if sort and "try --sort" not in file_tasks.about(task or find_swarm(home, swarm).manifest().task).offers:
+        tasks = either(f"`{name}`" for name in file_tasks.offering("try --sort"))
+        raise ConfigError(f"--sort needs the task {tasks}", "leave it out")
     if out:
         origin = Origin.of_task(task) if task else Origin.of_swarm(find_swarm(home, swarm))
         check_predictions(parse_path(out), parse_path(prompt), origin)
@@ -119,11 +115,12 @@ def try_(
             personal=personal,
             learns_held_out=True,
         )
-        if result.setup.task == "pictures" and is_file_task("pictures"):
-            return _try_pictures(result, words[1:] if swarm else words, out, sort)
+        paths = (parse_path(one) if one else None for one in (out, sort))
+        request = TryRequest(words[1:] if swarm else words, *paths)
+        if commands_of(result.task).try_(result, request, TERMINAL):
+            return None
         source = parse_path(prompt)
-        is_many = out or os.path.isdir(source) or result.task.name != "pictures"
-        if result.task.predict and prompt and os.path.exists(source) and is_many:
+        if result.task.predict and prompt and os.path.exists(source):
             return write_predictions(result.predict(source), parse_path(out) if out else None)
         is_language_model = result.task.name == "text" and result.task.inspect is not None
         sample = at_temperature(result.sample, temperature)
@@ -138,22 +135,18 @@ def try_(
         _print_sample(sample, prompt)
 
 
-def _try_pictures(result: TrainedModel, words: tuple[str, ...], out: str | None, sort: str | None) -> None:
-    from p2ptrain.cli.common.photos import predict_many, sources_of
-    from p2ptrain.operations.results.photos import sample
+def _show(answer: str) -> None:
+    for line in answer.splitlines()[:LINES_MAX]:
+        click.echo(clean(line, LINE_CHARS_MAX))
 
-    sources = sources_of(words)
-    if out or sort or sources[1:] or sources[0].is_dir():
-        predict_many(result, sources, parse_path(out) if out else None, parse_path(sort) if sort else None)
-    else:
-        _print_sample(partial(sample, result), str(sources[0]))
+
+TERMINAL = Terminal(_show, say, warn, waiting, write_predictions)
 
 
 def _print_sample(sample: Sampler, prompt: str) -> str:
     with waiting("running the model"):
         answer = sample(prompt)
-    for line in answer.splitlines()[:LINES_MAX]:
-        click.echo(clean(line, LINE_CHARS_MAX))
+    _show(answer)
     return answer
 
 

@@ -40,7 +40,8 @@ def use_data(folder: str | None) -> None:
 def simulation_manifest(task: str, options: dict[str, Any], **fields: Any) -> Manifest:
     """Build a simulated swarm's manifest, with the recipe and the derived settings of a new swarm."""
     from p2ptrain.trainer import image_recipe
-    from p2ptrain.trainer.task import find, is_file_task
+    from p2ptrain.trainer.file_tasks import is_file_task
+    from p2ptrain.trainer.task import find
 
     strategy = options["strategy"]
     allow_local_import(task)

@@ -12,6 +12,7 @@ from p2ptrain.cli.common.consent import ask_about
 from p2ptrain.cli.common.front_door import neighbours
 from p2ptrain.cli.common.output import say, warn
 from p2ptrain.control.api import Account, Status
+from p2ptrain.coordination.result import has_common_model
 from p2ptrain.display import brevity, overview
 from p2ptrain.home import consent, damage, outcome
 from p2ptrain.home.config import Config, load_config
@@ -84,7 +85,7 @@ def accept_welcome(
     it does so even with too little memory. Raises as `confirm_membership` and `save_membership` do.
     """
     manifest = planned(welcome)
-    is_over = outcome_in(welcome) is not None and manifest.has_common_model
+    is_over = outcome_in(welcome) is not None and has_common_model(manifest)
     # A friend's files still add to the model, and experiments follow each other.
     may_add = manifest.experiment or (manifest.has_own_data and (data or (ask and not is_public(invite))))
     if is_over and not (insists or may_add):

@@ -7,7 +7,7 @@ from p2ptrain.cli.common.options import (
 )
 from p2ptrain.cli.common.output import say, warn
 from p2ptrain.home.home import Home
-from p2ptrain.migrations.exports import edition_of_pictures, is_of_first_edition
+from p2ptrain.migrations.exports import with_edition
 from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.results.choosing import local_model
 from p2ptrain.operations.results.models import (
@@ -60,10 +60,7 @@ def load_model(
         allow_local_import(task)
         settings = parse_settings(task_set)
         load_torch()
-        if task == "table" and weights and is_of_first_edition(parse_path(weights)):
-            settings.setdefault("edition", 1)
-        if task == "pictures" and weights and settings.get("model"):  # the first edition crops otherwise
-            settings.setdefault("edition", edition_of_pictures(parse_path(weights)))
+        settings = with_edition(task, settings, parse_path(weights)) if weights else settings
         result = build_model(Setup(task=task, task_config=settings, device=device))
     if weights is None:
         say("no --weights given: the model is untrained")

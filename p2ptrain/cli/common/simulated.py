@@ -106,7 +106,7 @@ def _task_defaults(task: str, options: dict[str, Any]) -> list[str]:
     All members get the same data, as one computer does, and `text` gets the scale model.
     """
     from p2ptrain.data.storage.hub import address_of
-    from p2ptrain.trainer.task import is_file_task
+    from p2ptrain.trainer.file_tasks import is_file_task
 
     pairs = ["data=same"] if is_file_task(task) and not address_of(options["data"] or "") else []
     if task == "text" and not parse_settings(options["task_set"]).get("model"):

@@ -4,6 +4,7 @@ import math
 
 from p2ptrain.coordination.averaging_rule import apart_max
 from p2ptrain.coordination.contract import Context
+from p2ptrain.protocol.traits import Summaries
 
 ALIKE = 0.8
 """Reports lag, so a member with this share of another's steps left counts as level with it."""
@@ -28,7 +29,7 @@ def steps_between_exchanges(ctx: Context, step: int, wanted: int) -> int:
     if not working:
         return wanted
     if not (manifest.plan or ctx.pacing.budget.is_tight()):  # or traffic has set the interval
-        wanted = min(wanted, apart_max(manifest.steps, is_table=manifest.task == "table"))
+        wanted = min(wanted, apart_max(manifest.steps, manifest.traits.exchanges_min))
     most_left = manifest.steps - min(map(ctx.step_of, working))
     left = manifest.steps - step
     if not manifest.steps or left >= min(ALIKE * most_left, most_left - wanted):
@@ -41,7 +42,7 @@ def late_warning(ctx: Context, step: int) -> str:
     manifest = ctx.manifest
     here = [peer for peer in ctx.scores.others if ctx.is_working(peer) or ctx.has_finished(peer)]
     reported = [ctx.step_of(peer) for peer in here if ctx.reports.of(peer)]
-    if not reported or manifest.is_attached or manifest.runs_no_strategy:
+    if not reported or manifest.is_attached or manifest.summaries.replace_strategy:
         return ""
     least, most = min(step, *reported), max(step, *reported)
     if manifest.tokens:
@@ -55,7 +56,7 @@ def late_warning(ctx: Context, step: int) -> str:
         )
         is_late = bool(manifest.steps) and (is_behind or has_ended_alone)
         goal = f"steps={2 * manifest.steps}"
-    if not is_late or (manifest.summarises_rows and ctx.membership.has_server):
+    if not is_late or (manifest.summaries is Summaries.SPARE and ctx.membership.has_server):
         return ""
     return (
         "a member came late, so this run does not give one model of everybody's files; "

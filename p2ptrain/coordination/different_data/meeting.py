@@ -2,6 +2,7 @@
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import PeerId, Seconds, plural
 
 RETURN_S: Seconds = 600.0
@@ -18,11 +19,17 @@ TUNING_RULE = (
 SERVER_RULE = "with a server, members can come at different times; without one, they must be online together"
 
 
+def is_needed(manifest: Manifest) -> bool:
+    """Return whether members learn from each other's files only while they are online together."""
+    is_carried = manifest.has_history or manifest.summaries.replace_strategy
+    return manifest.needs_files and manifest.has_own_data and not is_carried
+
+
 def rule_of(manifest: Manifest) -> str:
     """Say when members with their own files must be online together."""
-    if manifest.summarises_rows or not manifest.needs_meeting:
+    if manifest.summaries is Summaries.SPARE or not is_needed(manifest):
         return SERVER_RULE
-    return TUNING_RULE if manifest.solves_head else RULE
+    return TUNING_RULE if manifest.summaries.give_head else RULE
 
 
 def _has_trained_alone(ctx: Context, peer: PeerId) -> bool:
@@ -43,9 +50,9 @@ def apart_warning(ctx: Context, *, has_finished: bool) -> str:
     Members that are away for long are forgotten, so a server is enough to show that others may exist.
     """
     membership = ctx.membership
-    if not ctx.manifest.needs_meeting or len(membership.members) == 1:
+    if not is_needed(ctx.manifest) or len(membership.members) == 1:
         return ""
-    if ctx.manifest.summarises_rows and membership.has_server:
+    if ctx.manifest.summaries is Summaries.SPARE and membership.has_server:
         return ""
     rule = rule_of(ctx.manifest)
     others = [peer for peer in membership.trainers if peer != ctx.me and ctx.trusts(peer)]

@@ -33,6 +33,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer.file_tasks import about
 from p2ptrain.trainer.process.messages import SampleRequest
 
 SAMPLE_S: Seconds = 60.0
@@ -48,9 +49,10 @@ def may_sample(manifest: Manifest, *, consents: bool) -> bool:
     Where members bring different data, generated text could quote a member that has not consented. Shared
     data is the founder's, who decides in the profile.
     """
-    if manifest.task in DATA_SETS or (manifest.shares_data and manifest.task in ("text", "pictures")):
+    samples = about(manifest.task).samples
+    if manifest.task in DATA_SETS or (manifest.shares_data and samples):
         return True
-    return consents and (manifest.task == "pictures" or not manifest.has_own_data)
+    return consents and (samples == "own" or not manifest.has_own_data)
 
 
 class SummaryWriter:

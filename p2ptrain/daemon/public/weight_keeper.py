@@ -156,7 +156,11 @@ class WeightKeeper:
     @property
     def _bytes_max(self) -> int:
         """The largest weights to keep; 0 where the history carries them, or the summaries."""
-        return 0 if self._manifest.has_history or self._manifest.runs_no_strategy else self._file_bytes_max
+        return (
+            0
+            if self._manifest.has_history or self._manifest.summaries.replace_strategy
+            else self._file_bytes_max
+        )
 
     @property
     def _file_bytes_max(self) -> int:
@@ -301,7 +305,7 @@ class WeightKeeper:
     @property
     def _shared_bytes_max(self) -> int:
         """The largest shared file to copy. Those of a swarm with summaries are kept even without rules."""
-        return self._file_bytes_max or limits.GIB * self._manifest.has_summaries
+        return self._file_bytes_max or limits.GIB * bool(self._manifest.summaries)
 
     # -- the trainer ---------------------------------------------------------------------------------
 

@@ -200,7 +200,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "thinned": ("out of disk space: deleted {count} older sets of weights kept for peers",),
     "paused": ("paused: {reason}",),
     "resumed": ("resumed",),
-    "summarised": ("summarised {pictures} of your pictures",),
+    "summarised": ("summarised {examples} of your {kind}",),
     "solved": (
         "solved the head; members in it: {members}; on your held-out data: loss {loss}, accuracy {accuracy}",
     ),

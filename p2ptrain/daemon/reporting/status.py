@@ -216,6 +216,7 @@ class StatusReporter:
             issuer=self._parts.network.manager.admission is not None,
             certificate_expires=membership.member.expires.isoformat(),
             best_by=manifest.best_by,
+            examples=manifest.traits.examples,
         )
 
     def node(self, *, with_peers: bool = True) -> NodeView:

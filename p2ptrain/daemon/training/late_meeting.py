@@ -11,6 +11,7 @@ from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import PeerId, peer_text
 from p2ptrain.system import durable
 
@@ -35,7 +36,11 @@ def lengthen(folder: SwarmFolder, peers: list[PeerId]) -> bool:
 def fit_to_largest(folder: SwarmFolder, manifest: Manifest, examples: dict[PeerId, int]) -> bool:
     """Give a run whose plan chose its steps those that the member with most examples needs, as `lengthen`."""
     plan = manifest.plan
-    if plan is None or not (plan.examples and manifest.steps and examples) or manifest.combines_adapters:
+    if (
+        plan is None
+        or not (plan.examples and manifest.steps and examples)
+        or manifest.summaries is Summaries.COMBINED
+    ):
         return False
     peer = max(examples, key=examples.__getitem__)
     passes = chat_steps.PASSES * examples[peer] * manifest.example_tokens // max(1, manifest.step_tokens)

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.control.overview import Outcome
+from p2ptrain.coordination.result import ends_with_snapshot, has_common_model
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.run_summary.outcome import INVITED, TRUSTED, VISITOR, Offers, Rank
 from p2ptrain.daemon.reporting.run_summary.own_outcome import OwnOutcome
@@ -220,7 +221,7 @@ class OutcomeExchange:
 
     def _hear(self, peer: PeerId, offer: Outcome) -> None:
         # The snapshot has been checked round by round, and a visitor's file has not.
-        if self._manifest.ends_with_snapshot and self._rank(peer).trust == VISITOR:
+        if ends_with_snapshot(self._manifest) and self._rank(peer).trust == VISITOR:
             offer = replace(offer, blob="", size_bytes=0)
         slots = (self._parts.driver.slot_of(one) or 0 for one in self._node.members)
         offer = replace(offer, rollbacks=min(offer.rollbacks, self._rollbacks[1]))
@@ -238,7 +239,7 @@ class OutcomeExchange:
         if outcome.blob:
             has_weights = home_result.holds(self._parts.folder, outcome.blob)
         else:
-            has_weights = self._manifest.ends_with_snapshot and self._node.context.board.has_ended
+            has_weights = ends_with_snapshot(self._manifest) and self._node.context.board.has_ended
         return has_weights and not self._parts.network.keeper.files.wanted(limits.BLOB_BYTES_MAX)
 
     def _copy(self) -> None:
@@ -247,7 +248,7 @@ class OutcomeExchange:
             return
         if outcome.blob == self._tried[0] and loop_time() < self._tried[1] + RETRY_S:
             return
-        if self._manifest.has_common_model and outcome.size_bytes <= self._bytes_max:
+        if has_common_model(self._manifest) and outcome.size_bytes <= self._bytes_max:
             # Whoever has ended with the author has the same bits.
             sources = [one for one in self._transport.connected if self._node.context.has_finished(one)]
             author = peer_from_text(outcome.author)

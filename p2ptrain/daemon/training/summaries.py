@@ -32,16 +32,10 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
-from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import PeerName, Piece, decode
 from p2ptrain.protocol.rate_limit import Buckets
-from p2ptrain.protocol.summaries import (
-    AUTHORS_MAX,
-    TABLE_BYTES_MAX,
-    Entry,
-    adapter_bytes_max,
-    summary_bytes_max,
-)
+from p2ptrain.protocol.summaries import AUTHORS_MAX, Entry, bytes_max
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural
 
 PATH = "/head"
@@ -114,7 +108,7 @@ class SummaryExchange:
         self._store = SummaryStore(folder)
         self._store.sweep()
         self._manifest = folder.manifest()
-        self._bytes_max = _bytes_max(self._manifest)
+        self._bytes_max = bytes_max(self._manifest)
         self._peers: dict[PeerId, Conversation] = {}
         self._fetching: set[BlobId] = set()
         self._request_rates = Buckets(2 / REST_S, 16, limits.PEERS_MAX)
@@ -238,37 +232,40 @@ class SummaryExchange:
     async def hand_over(self) -> None:
         """Wait until the servers in reach have this member's summary, before this daemon stops."""
         until = loop_time() + HAND_OVER_S
-        while self._servers_behind():
+        while self._servers_behind:
             if loop_time() >= until:
                 return logger.warning("the server has not copied your summary yet; it does at the next start")
             await asyncio.sleep(REST_S / 5)
 
-    def _servers_behind(self) -> list[PeerId]:
-        """Return the servers in reach that lack this member's newest entry, and would take it."""
+    @property
+    def _has_own_entry(self) -> bool:
         me = self._identity.peer
-        own = self._store.entries.get(me)
-        if own is None or self._is_left_out(me):
-            return []
-        servers = {
-            peer: talk.holding for peer, talk in self._peers.items() if peer in self._driver.node.bootstraps
-        }
-        return [peer for peer, one in servers.items() if one is None or one.versions.get(me) != own.version]
+        return me in self._store.entries and not self._is_left_out(me)
+
+    @property
+    def _holders(self) -> dict[PeerId, Holding]:
+        """The peers in reach that have this member's newest entry."""
+        me = self._identity.peer
+        version = self._store.entries[me].version
+        holdings = {peer: talk.holding for peer, talk in self._peers.items() if talk.holding is not None}
+        return {peer: one for peer, one in holdings.items() if one.versions.get(me) == version}
+
+    @property
+    def _servers_behind(self) -> set[PeerId]:
+        """The servers in reach that lack this member's newest entry, and would take it."""
+        return self._servers - self._holders.keys() if self._has_own_entry else set()
+
+    @property
+    def _servers(self) -> set[PeerId]:
+        return self._peers.keys() & self._driver.node.bootstraps
 
     @property
     def _is_settled(self) -> bool:
         """Whether this member could leave: the servers in reach have what it brings, or else some member."""
-        me = self._identity.peer
-        own = self._store.entries.get(me)
-        holdings = {peer: talk.holding for peer, talk in self._peers.items() if talk.holding is not None}
-        if own is None or self._is_left_out(me) or not self._peers:
+        if not (self._has_own_entry and self._peers):
             return self._has_asked_all
-        holders = {
-            peer
-            for peer, one in holdings.items()
-            if one.versions.get(me) == own.version and not one.lacks_files
-        }
-        servers = self._peers.keys() & self._driver.node.bootstraps
-        return self._has_asked_all and bool(holders) and servers <= holders
+        whole = {peer for peer, one in self._holders.items() if not one.lacks_files}
+        return self._has_asked_all and bool(whole) and self._servers <= whole
 
     def _lacks_own_part(self, server: PeerId) -> bool:
         holding, me = self._peers[server].holding if server in self._peers else None, self._identity.peer
@@ -280,18 +277,20 @@ class SummaryExchange:
         node, me = self._driver.node, self._identity.peer
         known = {me, *node.bootstraps, *self._store.entries, *self._peers}
         missing = [peer for peer in node.members if peer not in known and not self._is_left_out(peer)]
-        lacks = "the head lacks {} pictures" if self._manifest.solves_head else "the model lacks {} chats"
-        lacks = "the model may lack {} rows" if self._manifest.summarises_rows else lacks
+        summaries = self._manifest.summaries
+        lacks = "the head lacks" if summaries.give_head else "the model lacks"
+        lacks = "the model may lack" if summaries is Summaries.SPARE else lacks
+        examples = self._manifest.traits.examples
         found = []
         if me in self._network.manager.state.dropped:
-            found.append(f"the founder has dropped your summary, so {lacks.format('your')}")
+            found.append(f"the founder has dropped your summary, so {lacks} your {examples}")
         if node.state is State.FINISHED and any(map(self._lacks_own_part, node.bootstraps)):
             found.append(
                 "the server is still copying your summary or the model; stay online until it has them"
             )
-        if missing and not (node.bootstraps or self._manifest.summarises_rows):
+        if missing and not (node.bootstraps or summaries is Summaries.SPARE):
             found.append(
-                f"{lacks.format('the')} of {plural(len(missing), 'member')}; without a server, "
+                f"{lacks} the {examples} of {plural(len(missing), 'member')}; without a server, "
                 "summaries pass only between members that are online together"
             )
         return found
@@ -372,15 +371,6 @@ class SummaryExchange:
                 await download(self._driver, [source], one.blob, one.size_bytes, self._store.path, timeout_s)
         finally:
             self._fetching -= blobs
-
-
-def _bytes_max(manifest: Manifest) -> int:
-    settings = manifest.task_config
-    if manifest.solves_head:
-        return summary_bytes_max(len(str(settings["classes"]).split("\n")))
-    if manifest.summarises_rows:
-        return TABLE_BYTES_MAX
-    return adapter_bytes_max(manifest.plan.parameters if manifest.plan else 0, int(settings["lora"] or 0))
 
 
 def _newer(one: Holding, other: Holding) -> list[PeerId]:

@@ -8,6 +8,8 @@ been checked against real files. Mirrors are untrusted and must match the same c
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from p2ptrain.trainer.file_tasks import is_file_task
+
 
 @dataclass(frozen=True)
 class Download:
@@ -290,7 +292,11 @@ LICENCES = {
     "textures": "that of the photographs you supplied",
     "imagenet_synthetic": "random pixels: none",
     "shakespeare": "public domain",
-    **dict.fromkeys(("text", "pictures", "table"), "that of the files the members supplied"),
     "census": "UCI Adult: CC BY 4.0",
 }
 """The data licence of each built-in task. Several are from memory and not checked with the publisher."""
+
+
+def licence_of(task: str) -> str:
+    """Return the licence of a task's data; empty if it is not known."""
+    return "that of the files the members supplied" if is_file_task(task) else LICENCES.get(task, "")

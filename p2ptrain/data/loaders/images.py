@@ -72,6 +72,12 @@ def displayed(content: bytes, channels: int = 3, side: int = 0) -> Image.Image:
     return plain
 
 
+def load_picture(file: Path, side: int) -> Image.Image:
+    content = files.read(file, bytes_max=FILE_BYTES_MAX)
+    with files.reading(file):
+        return displayed(content, 3, side)
+
+
 def decode(content: bytes, channels: int = 3, side: int = 0) -> Bytes:
     """Return the pixels of `displayed`, with shape (height, width, channels)."""
     plain = np.asarray(displayed(content, channels, side), dtype=np.uint8)

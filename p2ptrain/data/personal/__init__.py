@@ -8,7 +8,6 @@
     phone_context.py   what the text around some digits says of them
     labels.py          what stands between a label and its value
     quoted_printable.py  lets the finders read encoded mail
-    columns.py         recognises a table's columns that identify people
 
 A finder yields the spans of its details. It takes linear time, because every pattern has a bounded
 length. Recognition misses some details, so `operations/privacy/` shows a member what leaves.

@@ -34,7 +34,7 @@ EPOCH = date(1970, 1, 1)
 
 
 class Spelling(NamedTuple):
-    """What the user said about their cells; see the task's settings. `is_early`: see `early_cells.py`."""
+    """What the user said about their cells; see the task's settings. `is_early`: by its first editions."""
 
     decimal: str = ""
     day_first: bool | None = None

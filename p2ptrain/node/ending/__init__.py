@@ -6,8 +6,7 @@
     best.py      the same data: the last weights, unless others are clearly better
     by_metric.py the same for a task with `best_by`: the best weights by that metric
     common.py    different data: the weights that all members score best together
-    apart.py     the same for tables, whose members also leave a summary in case they never meet
-    solved/      from the members' summaries: a picture model's head, or the adapter of a chat model
+    recorded.py  a head or an adapter from summaries: what `strategies/summaries/` has recorded
 
     settling.py  the way from the strategy's end to `finished`, for best.py and common.py
     company.py   who chooses, who is waited for, and whose result may be taken

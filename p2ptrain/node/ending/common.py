@@ -407,8 +407,7 @@ class CommonEnding(BestEnding):
         return self._count_verdicts()
 
     def _test(self) -> Evaluate:
-        is_table = self._ctx.manifest.task == "table"
-        return replace(super()._test(), beside_alone=is_table and self._result_is_best)
+        return replace(super()._test(), beside_alone=self._result_is_best)
 
     def overall(self, now: Seconds) -> Overall | None:
         """Return the estimate for the present weights while all members score them, and else the result's."""

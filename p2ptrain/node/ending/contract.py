@@ -11,16 +11,12 @@ from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.membership.blob_index import BlobIndex
 from p2ptrain.node.early_stopping import EarlyStopping
-from p2ptrain.node.lifecycle import ChatsView
 from p2ptrain.node.requests import Requests
 from p2ptrain.node.run import Run
-from p2ptrain.protocol.effects import Effect, Finish, Note, Split
-from p2ptrain.protocol.inputs import Evaluated, Pooled, TrainerReady
+from p2ptrain.protocol.effects import Effect, Finish, Split
+from p2ptrain.protocol.inputs import Evaluated, TrainerReady
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import BlobId, PeerId
-
-REOPENED = Note("reopened")
-"""Takes a finished node back to work, and tells the daemon to start the trainer again."""
 
 
 class Parts(NamedTuple):
@@ -39,13 +35,11 @@ class Ending(ABC):
 
     holds_strategy: whether the strategy must wait.
     is_idle: whether it will never start, so that peers should ask elsewhere.
-    has_begun: whether the strategy has ended. The node takes no more steps, and may not have finished.
     reason: why the run has ended, once it has.
     """
 
     holds_strategy = False
     is_idle = False
-    has_begun = False
     reason = ""
 
     # -- a trainer comes and goes ----------------------------------------------------------------------
@@ -80,9 +74,6 @@ class Ending(ABC):
         """Note that the strategy asks for a download."""
         return
 
-    def on_pooled(self, event: Pooled) -> list[Effect]:
-        return []
-
     @abstractmethod
     def on_members_changed(self) -> None:
         """Take in the members' latest reports, and who is banned."""
@@ -109,6 +100,10 @@ class Ending(ABC):
     def conclude(self) -> list[Effect]:
         """The node has finished. Record the result, and test it."""
 
+    @abstractmethod
+    def reopen(self, reason: str) -> None:
+        """An outer strategy takes the finished node back to work."""
+
     # -- what the node shows ---------------------------------------------------------------------------
 
     @property
@@ -124,14 +119,6 @@ class Ending(ABC):
     def must_write_result(self) -> bool:
         """Whether its result is only in the checkpoint, and it is about to write a file for the others."""
         return False
-
-    @property
-    def goal(self) -> int:
-        """The step at which it stops this member at the latest; 0 if the manifest says that."""
-        return 0
-
-    def chats(self) -> ChatsView | None:
-        return None
 
     def activity(self) -> str:
         """Say what it does in place of the strategy; usually empty."""

@@ -1,14 +1,12 @@
 """The ending whose result is this member's last weights. The others build on it."""
 
-import math
-
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.different_data import meeting
 from p2ptrain.coordination.different_data.keeping_step import late_warning
 from p2ptrain.coordination.different_data.scores import Overall
-from p2ptrain.coordination.figures import Figure
+from p2ptrain.coordination.figures import figure_of
 from p2ptrain.coordination.result import Last, Result, Tested
 from p2ptrain.node.ending.contract import Ending, Parts
 from p2ptrain.node.lifecycle import TEST_TAG, State
@@ -21,11 +19,6 @@ SPOILT = (
     "the loss has risen far for every member, from {:.2f} to {:.2f}; the best weights are kept, and `export` "
     "takes them; a faulty GPU does that, and so do a high learning rate and too little data"
 )
-
-
-def figure_of(event: Evaluated, at: int = 0) -> Figure:
-    accuracy = event.accuracies[at]
-    return Figure(event.losses[at], accuracy if math.isfinite(accuracy) else None)
 
 
 def work_in(ctx: Context, step: int) -> int:
@@ -49,7 +42,7 @@ class LastEnding(Ending):
     # -- a trainer starts ------------------------------------------------------------------------------
 
     def begin(self, ready: TrainerReady) -> None:
-        self.has_begun = False
+        self._run.have_steps_ended = False
         self._had_ended_alone = 0 < self._ctx.manifest.steps <= ready.step and not self._ctx.scores.has_mixed
         self._recall_scores()
         self._reopen_record(ready.own_data)
@@ -99,6 +92,11 @@ class LastEnding(Ending):
             return [self._test()]
         return self._make_final(is_last=True)
 
+    def reopen(self, reason: str) -> None:
+        self._tested = None
+        self._change(is_final=False, test=None)
+        self.reason = reason
+
     def _make_final(self, *, is_last: bool) -> list[Effect]:
         last = Last(self._run.step, work_in(self._ctx, self._run.step))
         self._change(last=last if is_last else None, is_final=True, may_be_outdated=False)
@@ -146,7 +144,7 @@ class LastEnding(Ending):
 
     @property
     def _has_ended(self) -> bool:
-        return self.has_begun or self._run.state is State.FINISHED
+        return self._run.have_steps_ended or self._run.state is State.FINISHED
 
     def is_needed_again(self) -> bool:
         ctx = self._ctx
@@ -158,6 +156,6 @@ class LastEnding(Ending):
 
     def ended_apart(self) -> list[PeerId]:
         manifest = self._ctx.manifest
-        if not (self._has_ended and manifest.needs_meeting and 0 < manifest.steps <= self._run.step):
+        if not (self._has_ended and meeting.is_needed(manifest) and 0 < manifest.steps <= self._run.step):
             return []
         return meeting.ended_apart(self._ctx, was_alone=self._had_ended_alone)

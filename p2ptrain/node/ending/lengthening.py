@@ -7,9 +7,9 @@ import math
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.figures import figure_of
 from p2ptrain.coordination.result import Best, goal_digest
 from p2ptrain.node.ending.contract import Parts
-from p2ptrain.node.ending.last import figure_of
 from p2ptrain.node.ending.record import has_new_data
 from p2ptrain.protocol.effects import Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated, Input, Published, TrainerReady

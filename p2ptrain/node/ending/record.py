@@ -8,9 +8,9 @@ import math
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.figures import Figure, beats, has_declined
+from p2ptrain.coordination.figures import Figure, beats, figure_of, has_declined
 from p2ptrain.coordination.result import OTHER_DATA, Best
-from p2ptrain.node.ending.last import figure_of, work_in
+from p2ptrain.node.ending.last import work_in
 from p2ptrain.protocol.inputs import Evaluated, TrainerReady
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import remember

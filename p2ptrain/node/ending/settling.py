@@ -9,16 +9,23 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.result import Best, Last, Settled, goal_digest
+from p2ptrain.coordination.result import (
+    Best,
+    Last,
+    Settled,
+    ends_with_snapshot,
+    goal_digest,
+    has_common_model,
+)
 from p2ptrain.node.ending.company import AGREEING_S, NOBODY, Company, name_of
-from p2ptrain.node.ending.contract import REOPENED, Parts
+from p2ptrain.node.ending.contract import Parts
 from p2ptrain.node.ending.last import LastEnding, work_in
 from p2ptrain.node.ending.lengthening import Lengthening
 from p2ptrain.node.ending.record import BestWeights, has_new_data
 from p2ptrain.node.ending.rivals import Rival, Rivals, visitors_of
 from p2ptrain.node.ending.weight_evaluator import TAG, UNUSABLE, WeightEvaluator
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Note, SendReport, SetTimer
+from p2ptrain.protocol.effects import REOPENED, Adopt, Effect, Evaluate, Finish, Note, SendReport, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, TrainerReady
 from p2ptrain.protocol.messages import JUDGES_MAX, REASON_CHARS_MAX, Candidate, End, Offer, Piece, Report
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, clean, plural, short
@@ -98,7 +105,7 @@ class SettlingEnding(LastEnding):
     def _is_for_server(self) -> bool:
         """Whether a server needs the result as a file, to pass it on while this member is away."""
         manifest = self._ctx.manifest
-        is_wanted = manifest.has_common_model and not manifest.ends_with_snapshot
+        is_wanted = has_common_model(manifest) and not ends_with_snapshot(manifest)
         return is_wanted and self._ctx.membership.has_server
 
     @property
@@ -144,7 +151,7 @@ class SettlingEnding(LastEnding):
         self._recall_scores()
         self._pin()
         self.holds_strategy = self.is_idle = self._has_stopped or not ctx.manifest.has_history
-        self.has_begun = self.holds_strategy
+        self._run.have_steps_ended = self.holds_strategy
         return None
 
     @property
@@ -168,7 +175,7 @@ class SettlingEnding(LastEnding):
     def on_trainer_lost(self) -> None:
         self._measures_new_data = self._lengthening.is_busy = False
         self._evaluator.clear()
-        self.has_begun &= self._ctx.result.is_final
+        self._run.have_steps_ended &= self._ctx.result.is_final
 
     # -- during the run --------------------------------------------------------------------------------
 
@@ -177,14 +184,14 @@ class SettlingEnding(LastEnding):
 
     def on_report(self, report: Report) -> None:
         self._follow_history()
-        if not (self._ctx.result.is_final or self.has_begun):
+        if not (self._ctx.result.is_final or self._run.have_steps_ended):
             self._best.on_report(report, is_result=self._result_is_best)
 
     def _follow_history(self) -> None:
         """Reopen a result that a rollback has undone, or that the member has trained on from."""
         ctx = self._ctx
         settled = ctx.result.settled
-        if settled is None or self.has_begun:
+        if settled is None or self._run.have_steps_ended:
             return
         if settled.rollbacks != ctx.board.rollbacks or self._run.step > settled.step:
             self._reopen_record(ctx.result.data)
@@ -208,7 +215,7 @@ class SettlingEnding(LastEnding):
                 return None
             end = End(settled.goal, settled.chooser, _printable(settled.reason), result=settled.candidate)
             return replace(end, refused=self._rivals.refused, rollbacks=settled.rollbacks)
-        if not self.has_begun or ctx.paused:
+        if not self._run.have_steps_ended or ctx.paused:
             return None
         company = self._company
         if not self._nominated:
@@ -227,14 +234,14 @@ class SettlingEnding(LastEnding):
         self._follow_history()
         settled = self._ctx.result.settled
         self._clear(Finish(settled.reason, settled.is_alone) if settled else finish)
-        self.has_begun = True
+        self._run.have_steps_ended = True
         return self.go_on()
 
     def go_on(self) -> list[Effect]:
         run = self._run
         is_quick = self._ctx.result.is_final or not self._is_one_of_many
         may_work = run.state is State.TRAINING or (run.state is State.PAUSED and is_quick)
-        if not (self.has_begun and run.has_trainer and may_work):
+        if not (self._run.have_steps_ended and run.has_trainer and may_work):
             return []
         effects = [] if self._evaluator.is_busy else self._next()
         if effects and isinstance(effects[-1], Finish):
@@ -410,7 +417,7 @@ class SettlingEnding(LastEnding):
 
     def _record(self, choice: Choice) -> None:
         """Write the chosen weights into the record. Only its own last weights are a history's snapshot."""
-        if choice.is_last and (choice.ref == self._last_ref or not self._ctx.manifest.ends_with_snapshot):
+        if choice.is_last and (choice.ref == self._last_ref or not ends_with_snapshot(self._ctx.manifest)):
             self._change(last=Last(self._run.step, work_in(self._ctx, self._run.step)), later_loss=None)
         else:
             self._keep(choice)
@@ -457,7 +464,7 @@ class SettlingEnding(LastEnding):
         return replace(super()._test(), refs=(self._result_ref,))
 
     def activity(self) -> str:
-        if not self.has_begun or self._run.state is not State.TRAINING:
+        if not self._run.have_steps_ended or self._run.state is not State.TRAINING:
             return ""
         if self._ctx.result.is_final:
             return "comparing results" if self._rival else "waiting until the others have the result"

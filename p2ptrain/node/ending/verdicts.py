@@ -9,8 +9,8 @@ The strategy does not notice these downloads. They take none of its places, and 
 import math
 
 from p2ptrain.coordination.contract import fetch_s
+from p2ptrain.coordination.figures import figure_of
 from p2ptrain.node.ending.contract import Parts
-from p2ptrain.node.ending.last import figure_of
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, SendReport
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed

@@ -7,9 +7,8 @@ from functools import partial
 from typing import Any
 
 from p2ptrain.coordination.contract import fetch_s
-from p2ptrain.coordination.figures import Figure
+from p2ptrain.coordination.figures import Figure, figure_of
 from p2ptrain.node.ending.contract import Parts
-from p2ptrain.node.ending.last import figure_of
 from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, Publish
 from p2ptrain.protocol.inputs import Evaluated, FetchFailed, Input, Published, TimerFired
 from p2ptrain.protocol.messages import Piece

@@ -15,16 +15,11 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest
 from p2ptrain.system.portable import checked_name
 from p2ptrain.trainer.data import folders, mix
+from p2ptrain.trainer.file_tasks import about
 from p2ptrain.trainer.task import find
 
 SHARING = f"data={SHARED}"
 """The setting for which `--share-data` stands."""
-
-SENT = {
-    "text": "all the text in {}",
-    "pictures": "all the pictures in {}, at the size that the model sees, and their classes",
-    "table": "every row of {}, with the columns that the model uses",
-}
 
 
 def resolve_data_path(data: str | None) -> str:
@@ -55,7 +50,7 @@ def confirm_sharing(task: str, path: str, yes: bool) -> None:
     """Say what `--share-data` sends, and ask. Raises unless the user agrees."""
     if not path:
         raise ConfigError("there is no data to share", "add `--data FILE_OR_FOLDER`")
-    sent = SENT[task].format(" and ".join(mix.local_paths(path)))
+    sent = about(task).shared.format(" and ".join(mix.local_paths(path)))
     warn(f"Everyone who joins this swarm gets a copy of {sent}.")
     warn("They can keep it and pass it on, and you cannot take it back. Share only what you may publish.")
     confirm("Share it?", yes)

@@ -7,6 +7,7 @@ from p2ptrain.planning.costs import Costs
 from p2ptrain.planning.group import AT_ONCE_MAX, GroupCosts
 from p2ptrain.planning.overview import TEXT_CHARS_MAX, Rows
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import clean
 
 
@@ -16,7 +17,9 @@ def founder_lines(manifest: Manifest, data_bytes: int) -> list[str]:
     `data_bytes` is this computer's limit for cached data.
     """
     rows = [*_model(manifest), ("time", overview.time(manifest))]
-    is_for_friends = manifest.combines_adapters and manifest.plan is not None and manifest.plan.people > 1
+    is_for_friends = (
+        manifest.summaries is Summaries.COMBINED and manifest.plan is not None and manifest.plan.people > 1
+    )
     if overview.is_group(manifest):
         group = GroupCosts(manifest)
         rows.append(

@@ -18,6 +18,7 @@ from p2ptrain.planning.group import AT_ONCE_MAX, GroupCosts, with_cycles
 from p2ptrain.planning.needs import needs_of
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Dates, Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import clean, plural
 from p2ptrain.protocol.validation import Size
 from p2ptrain.strategies.diloco.history.sources import SERVED_ARRIVALS
@@ -61,7 +62,7 @@ def founder_lines(
         rows += _group_rows(manifest)
         if plan.people > 1 and not has_server:
             rows.append(("", NEEDS_SERVER))
-    elif manifest.combines_adapters:
+    elif manifest.summaries is Summaries.COMBINED:
         rows += _combining_rows(manifest)
     else:
         rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config)
@@ -88,7 +89,7 @@ def founder_lines(
     elif is_group:
         rows.append(("text", _text_needed(manifest)))
     rows.append(("step", f"{lasting(plan.step_s)} on {plan.device}"))
-    if manifest.task == "text" and not manifest.combines_adapters:
+    if manifest.task == "text" and manifest.summaries is not Summaries.COMBINED:
         rows.append(("strategy", manifest.strategy + _reason(manifest, uplink, is_brief=is_brief)))
     if is_brief:
         return indented(rows)
@@ -212,7 +213,7 @@ def _group_rows(manifest: Manifest) -> _Rows:
 def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
     """Say so if the text ends a group's run well before the days that `options` give it."""
     group = group_wishes.wishes(options)["group"]
-    if manifest.combines_adapters:
+    if manifest.summaries is Summaries.COMBINED:
         return []
     if group is None or options["tokens"] or GroupCosts(manifest).days > 0.85 * group.days:
         return []
@@ -352,7 +353,7 @@ def member_lines(manifest: Manifest, config: Config, pace: Pace | None = None) -
 
 def traffic(manifest: Manifest, config: Config, budget: int) -> str:
     """Describe a member's daily traffic. `budget` is the result of `budget_for`."""
-    if manifest.plan and manifest.combines_adapters:
+    if manifest.plan and manifest.summaries is Summaries.COMBINED:
         return _summary_traffic(Costs(manifest))
     per_day, own = manifest.plan and Costs(manifest).sent_per_day, config.limits.budget
     if not per_day:
@@ -428,7 +429,7 @@ def _limited_rows(manifest: Manifest, config: Config) -> _Rows:
 def _length(manifest: Manifest) -> str:
     if manifest.tokens:
         return f"{rounded(manifest.tokens)} tokens"
-    if manifest.plan and manifest.combines_adapters and not manifest.steps:
+    if manifest.plan and manifest.summaries is Summaries.COMBINED and not manifest.steps:
         limit = f"at most {manifest.plan.steps:,} steps for {manifest.plan.examples:,} chats"
         if manifest.task_config.get("memorise"):
             return f"until each member's answers are right; {limit}"

@@ -8,9 +8,7 @@ from pathlib import Path
 from filelock import FileLock
 
 from p2ptrain.system import caches
-
-READ_ON_DEMAND = ("tables", "pictures")
-"""A running trainer reads its files again if these are gone."""
+from p2ptrain.trainer import file_tasks
 
 
 def delete() -> list[Path]:
@@ -20,7 +18,8 @@ def delete() -> list[Path]:
     are needed.
     """
     cache = caches.folder() / "datasets"
-    for name in READ_ON_DEMAND:
+    read_on_demand = [task.cache for task in file_tasks.built_in().values() if task.cache]
+    for name in read_on_demand:
         shutil.rmtree(cache / name, ignore_errors=True)
     texts = [one for one in cache.glob("text/*") if one.is_dir()]
     for text in texts:
@@ -29,4 +28,4 @@ def delete() -> list[Path]:
                 mark.unlink()
             caches.delete_unused(text)
     left = [one for text in texts for one in text.iterdir() if one.is_dir()]
-    return [*left, *filter(Path.exists, (cache / name for name in READ_ON_DEMAND))]
+    return [*left, *filter(Path.exists, (cache / name for name in read_on_demand))]

@@ -10,10 +10,10 @@ from msgspec import Struct
 
 from p2ptrain.operations.frontend import waiting
 from p2ptrain.operations.tasks.loading import load_torch
-from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.file_tasks import about
 from p2ptrain.trainer.task import find
 
 LINES_MAX = 100
@@ -46,32 +46,17 @@ class Disclosure(Struct, omit_defaults=True):
 
 def of(manifest: Manifest, path: str, files: Path, *, is_founder: bool) -> Disclosure:
     """Look at the user's data at `path`, and the swarm's `files`. Raises P2PTrainError."""
-    found = Disclosure(classes=str(manifest.task_config.get("classes", "")).splitlines())
-    if manifest.task not in ("table", "text"):
-        return found
-    load_torch()
-    with swarm_files.using(files), waiting("looking at what leaves this computer"):
-        cfg = find(manifest.task, manifest.format).configure(manifest.task_config)
-        if manifest.task == "table":
-            _add_columns(found, cfg)
-        else:
-            folders.set_user_data(path)
-            _add_text(found, cfg)
-            found.words = _words(cfg) if is_founder else []
+    with swarm_files.using(files):
+        names = about(manifest.task).names(manifest.task_config)
+        found = Disclosure(names.classes, names.categories, names.numbers)
+        if manifest.task == "text":
+            load_torch()
+            with waiting("looking at what leaves this computer"):
+                cfg = find(manifest.task, manifest.format).configure(manifest.task_config)
+                folders.set_user_data(path)
+                _add_text(found, cfg)
+                found.words = _words(cfg) if is_founder else []
     return found
-
-
-def _add_columns(found: Disclosure, cfg: Any) -> None:
-    from p2ptrain.data.table_schema import TableSchema
-
-    try:
-        schema = swarm_files.current().get_json(cfg.schema, "the swarm's list of columns", TableSchema)
-    except ConfigError:  # a newcomer has only the names
-        found.numbers = dict.fromkeys([*cfg.columns.splitlines(), str(cfg.target)])
-        return
-    found.categories = {one.name: list(one.categories) for one in schema.inputs if one.categories}
-    columns = (*schema.columns, schema.target)
-    found.numbers = {one.name: (one.mean, one.std) for one in columns if not one.categories}
 
 
 def _add_text(found: Disclosure, cfg: Any) -> None:

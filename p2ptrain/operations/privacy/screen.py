@@ -13,7 +13,9 @@ from p2ptrain.operations.privacy.disclosure import Disclosure
 from p2ptrain.operations.swarms.summaries import what_a_summary_reveals
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.file_tasks import about
 
 Rows = list[tuple[str, str]]
 
@@ -27,13 +29,6 @@ SHORT_CHARS = 2400
 SHORT_LINES = 5
 SHORT_WORDS = 8
 SHORT_COLUMNS = 20
-
-LEARNT = {
-    "text": "It can recite what your files repeat, such as names and facts.",
-    "table": "It can tell what is usual in your rows.",
-    "pictures": "It can tell what your pictures show.",
-}
-LEARNT_OF_ANY = "It can reveal what your files hold."
 
 PIPELINE = "The others in your pipeline get each one's label and activations."
 
@@ -70,16 +65,14 @@ def _in_brief(found: Disclosure, manifest: Manifest, *, is_founder: bool) -> lis
     rows = [
         (
             "your files",
-            f"stay here, but all members keep the model. {LEARNT.get(manifest.task, LEARNT_OF_ANY)}",
+            f"stay here, but all members keep the model. {about(manifest.task).learnt}",
         )
     ]
     if manifest.strategy == "pipeline":
         rows.append(("examples", PIPELINE))
-    if manifest.has_summaries:
-        what = "holds your answers" if manifest.combines_adapters else "hints at your pictures"
-        keep = "With a server, they keep" if manifest.summarises_rows else "They keep"
-        what = "hints at your rows" if manifest.summarises_rows else what
-        rows.append(("", f"{keep} a summary too, which {what}."))
+    if manifest.summaries:
+        keep = "With a server, they keep" if manifest.summaries is Summaries.SPARE else "They keep"
+        rows.append(("", f"{keep} a summary too, which {about(manifest.task).summary_hint}."))
     names = [*found.classes, *(one for values in found.categories.values() for one in values)]
     if is_founder and found.words:
         rows.append(("words", f"the tokeniser has {_listed(found.words, BRIEF_NAMES - 1)}"))
@@ -105,8 +98,8 @@ def full(folder: SwarmFolder, found: Disclosure) -> list[str]:
     if manifest.task == "text" and manifest.has_own_data:
         rows.append(("to hide more", '`p2ptrain config set privacy.words "NAME, STREET"`, and restart.'))
         rows.append(("", "What the model and the tokeniser have learnt stays. A new swarm is free of it."))
-    elif manifest.task == "table" and is_founder:
-        rows.append(("to hide more", "create a new swarm with `--set ignore=COLUMN,COLUMN`"))
+    elif is_founder and (advice := about(manifest.task).to_hide_more):
+        rows.append(("to hide more", advice))
     return [f"what leaves this computer in `{folder.title}`:", *_wrapped(rows)]
 
 
@@ -119,7 +112,7 @@ def _audience(folder: SwarmFolder) -> str:
 def _general(manifest: Manifest, path: str) -> Rows:
     if not manifest.needs_files:
         return [("the model", "It has read private files in an earlier stage, and can recite them.")]
-    learnt = LEARNT.get(manifest.task, LEARNT_OF_ANY)
+    learnt = about(manifest.task).learnt
     rows = [
         ("your files", f"stay here: {path}"),
         ("the model", f"goes to every member and server, and cannot be recalled. {learnt}"),
@@ -142,7 +135,7 @@ def _rows(found: Disclosure, manifest: Manifest, *, is_founder: bool, is_short: 
     if hidden:
         rows.append(("", f"and those of {len(hidden):,} more columns"))
     rows += _number_rows(found, shown, is_founder=is_founder, is_short=is_short)
-    if not is_founder and manifest.task != "text":
+    if not is_founder and "swarm add" in about(manifest.task).offers:
         rows.append(("stays here", "any further class, category or column, unless you use `swarm add`"))
     if is_founder and manifest.task_config.get("model") and not manifest.task_config.get("revision"):
         rows.append(("base model", f"{manifest.task_config['model']}, with its weights"))

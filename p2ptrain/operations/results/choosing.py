@@ -27,6 +27,7 @@ from p2ptrain.operations.results.models import build_model, has_checkpoint, load
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.limits import BLOB_HEADER_BYTES_MAX
 from p2ptrain.protocol.summaries import ONLY_SUMMARIES
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import clean, hash_blob
 
 if TYPE_CHECKING:
@@ -176,8 +177,10 @@ def _take_best(model: TrainedModel, folder: SwarmFolder, record: Result, best: B
     assert view is not None
     if not record.is_final:  # the record is not written again for each later loss
         view = replace(view, later_loss=None)
-    is_text, best_by = model.task.text is not None, folder.manifest().best_by
-    return scores.result(replace(view, step=None), is_text=is_text, best_by=best_by)
+    is_text, manifest = model.task.text is not None, folder.manifest()
+    return scores.result(
+        replace(view, step=None), manifest.traits.examples, is_text=is_text, best_by=manifest.best_by
+    )
 
 
 def _compare(model: TrainedModel, folder: SwarmFolder, record: Result, best: Best) -> str:
@@ -246,11 +249,11 @@ def _load_file(model: TrainedModel, file: Path) -> None:
 
 
 def _needs_only_summaries(folder: SwarmFolder) -> bool:
-    """A table's summaries count only if its members have not met, or if this one has ended without them."""
+    """Spare summaries count only if the members have not met, or if this one has ended without them."""
     manifest = folder.manifest()
-    if manifest.summarises_rows:
+    if manifest.summaries is Summaries.SPARE:
         return solving.has_summaries(folder) or solving.has_ended_alone(folder)
-    return manifest.has_summaries
+    return bool(manifest.summaries)
 
 
 def _may_be_behind(home: Home, folder: SwarmFolder, model: TrainedModel) -> bool:
@@ -352,4 +355,4 @@ def _load_fetched(model: TrainedModel, folder: SwarmFolder, fetched: Fetched) ->
 def _described(fetched: Fetched, model: TrainedModel) -> str:
     view = result.view_of(fetched)
     assert view is not None
-    return scores.result(view, is_text=model.task.text is not None)
+    return scores.result(view, model.setup.traits.examples, is_text=model.task.text is not None)

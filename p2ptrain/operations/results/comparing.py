@@ -11,10 +11,10 @@ from p2ptrain.home import history, result, stages
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.operations.outputs import likeness
 from p2ptrain.operations.outputs.guard import Outputs
-from p2ptrain.operations.results.model_card import shareable
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.experiment import merit
 from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.trainer import file_tasks
 from p2ptrain.trainer.task import suggest
 
 TRAINING_LOSS = "train_loss"
@@ -86,7 +86,8 @@ def _differing(manifests: dict[int, Manifest]) -> dict[int, Settings]:
 
     described: dict[int, Settings] = {}
     for stage, manifest in manifests.items():
-        settings = {name: one for name, one in shareable(manifest.task_config).items() if len(str(one)) < 64}
+        shared = file_tasks.about(manifest.task).shareable(manifest.task_config)
+        settings = {name: one for name, one in shared.items() if len(str(one)) < 64}
         if (experiment := manifest.experiment) is not None:
             # How many examples were read depends on the clock, and so do the sums.
             data = {

@@ -19,13 +19,14 @@ from p2ptrain.operations.outputs.guard import Outputs
 from p2ptrain.operations.outputs.likeness import README
 from p2ptrain.operations.results import visiting
 from p2ptrain.operations.results.choosing import LAST, swarm_model
-from p2ptrain.operations.results.model_card import Card, shareable
+from p2ptrain.operations.results.model_card import Card
 from p2ptrain.operations.results.models import shared_result, trained_result
 from p2ptrain.operations.swarms.snapshots import find_kept, fragments_of
 from p2ptrain.protocol.caveats import sentences_of
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import durable, full_disk
+from p2ptrain.trainer import file_tasks
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -184,7 +185,7 @@ def save_with_card(
 
 
 def _card(result: TrainedModel, path: Path, measured: Evaluation | None, extra: dict[str, Any]) -> ModelCard:
-    from p2ptrain.data.loaders.catalogue import LICENCES
+    from p2ptrain.data.loaders.catalogue import licence_of
     from p2ptrain.net.trust.certificates import wall_clock
     from p2ptrain.trainer.result import ModelCard
 
@@ -197,7 +198,7 @@ def _card(result: TrainedModel, path: Path, measured: Evaluation | None, extra: 
         p2ptrain=__version__,
         task=setup.task,
         task_version=result.task.version,
-        settings=shareable(setup.task_config),
+        settings=file_tasks.about(setup.task).shareable(setup.task_config),
         parameters=result.parameters,
         **given,
         loss=measured.loss if measured else None,
@@ -209,7 +210,7 @@ def _card(result: TrainedModel, path: Path, measured: Evaluation | None, extra: 
         metrics=measured.metrics if measured else {},
         caveats=measured.caveats if measured else (),
         is_personal=result.is_personal,
-        data_licence=str(setup.task_config.get("data_licence") or LICENCES.get(setup.task, UNKNOWN_LICENCE)),
+        data_licence=str(setup.task_config.get("data_licence") or licence_of(setup.task) or UNKNOWN_LICENCE),
     )
 
 

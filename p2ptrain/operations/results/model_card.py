@@ -19,9 +19,11 @@ from p2ptrain.operations.results.credit import read_credit
 from p2ptrain.operations.results.overview import read_overview
 from p2ptrain.operations.results.visiting import is_visitor
 from p2ptrain.planning.overview import hub_sources, overview_of
-from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.scorecard import LEARNT
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import clean
+from p2ptrain.trainer import file_tasks
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 if TYPE_CHECKING:
@@ -38,7 +40,6 @@ LOADING = {
     "gguf-adapter": "llama-cli -m model.gguf --lora adapter.gguf",
 }
 LIBRARIES = {"state_dict": "pytorch", "gguf-adapter": "gguf"}
-PIPELINES = {"text": "text-generation", "pictures": "image-classification"}
 
 HUB_LICENCES = re.compile(
     r"apache-2\.0|mit|bsd-[23]-clause|cc0-1\.0|cc-by(-nc)?(-sa|-nd)?-4\.0|[al]?gpl-3\.0|gpl-2\.0|mpl-2\.0"
@@ -123,7 +124,7 @@ class Card:
         return {
             "library_name": LIBRARIES.get(form, form),
             "tags": ["p2ptrain"],
-            "pipeline_tag": PIPELINES.get(self.manifest.task),
+            "pipeline_tag": file_tasks.about(self.manifest.task).hub_pipeline,
             "license": "other" if is_other else licence,
             "license_name": is_other and licence != "other" and re.sub("[^a-z0-9.-]+", "-", licence),
             "license_link": is_other and is_the_bases and (self.licence_file or settings.get("licence_link")),
@@ -132,7 +133,7 @@ class Card:
         }
 
     def _facts(self) -> dict[str, object]:
-        from p2ptrain.data.loaders.catalogue import LICENCES
+        from p2ptrain.data.loaders.catalogue import licence_of
 
         manifest, settings, measured = self.manifest, self.manifest.task_config, self.measured
         view = self.view or overview_of(manifest, Account(), None)
@@ -141,14 +142,14 @@ class Card:
             "task": manifest.task,
             "model": settings.get("about"),
         }
-        strategy = "combined adapters" if manifest.combines_adapters else manifest.strategy
+        strategy = "combined adapters" if manifest.summaries is Summaries.COMBINED else manifest.strategy
         facts |= {"strategy": strategy, "licence": self.profile.licence or "not stated"}
         if manifest.reads_files and settings.get("model"):
             facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
             facts["licence of the base model"] = settings.get("licence")
             facts["its terms"] = self.licence_file or settings.get("licence_link")
         facts["data"] = settings.get("source") or settings.get("sources") or view.data
-        facts["licence of the data"] = settings.get("data_licence") or LICENCES.get(manifest.task)
+        facts["licence of the data"] = settings.get("data_licence") or licence_of(manifest.task)
         facts["the swarm"] = overview.state(view)
         facts["the swarm's score"] = self.is_swarms_result and overview.score(view)
         caveats = overview.caveats(view, measured.caveats if measured else ())
@@ -167,12 +168,6 @@ class Card:
         for at, caveat in enumerate(caveats, 1):
             facts[f"caveat {at}" if caveats[1:] else "caveat"] = caveat
         return facts | self.history
-
-
-def shareable(settings: Settings) -> Settings:
-    """Return a task's settings for a card or a report. The digest of an own table has its columns' scales."""
-    has_scales = "columns" in settings and settings.get("data", "own") == "own"
-    return settings | {"digest": ""} if has_scales and settings.get("digest") else settings
 
 
 def _literal(value: object) -> str:

@@ -5,7 +5,6 @@ take the same.
 """
 
 import hashlib
-from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -15,6 +14,7 @@ from p2ptrain.operations.data import data_stamp
 from p2ptrain.operations.frontend import waiting
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.system import durable
+from p2ptrain.trainer.commands import Training, commands_of
 from p2ptrain.trainer.data import folders
 
 if TYPE_CHECKING:
@@ -44,57 +44,36 @@ def adapt(folder: SwarmFolder, model: TrainedModel, personal: bool | None) -> st
     """
     if personal:
         return _remembered(folder, model, FILE, _asked_for)
-    manifest = folder.manifest()
-    is_pooled = manifest.task == "table" and manifest.learns_from_all and folder.has_others()
-    if personal is None and is_pooled and _has_own_files(folder) and result.has_ended(folder):
+    instead = commands_of(model.task).instead_of_common
+    if (
+        personal is False
+        or instead is None
+        or not (folder.manifest().learns_from_all and folder.has_others())
+    ):
+        return ""
+
+    def if_joining_is_a_loss(model: TrainedModel, splits: Splits) -> str:
+        outcome = instead(model, splits)
+        return f"{_take(model, outcome)}; {COMMON_HINT}" if outcome else ""
+
+    if _has_own_files(folder) and result.has_ended(folder):
         with suppress(P2PTrainError):  # the files may have gone
-            return _remembered(folder, model, f"{FILE}.chosen", _if_joining_is_a_loss)
+            return _remembered(folder, model, f"{FILE}.chosen", if_joining_is_a_loss)
     return ""
 
 
 def learn_held_out(folder: SwarmFolder, model: TrainedModel) -> str:
-    """Let a model learn held-out data that is unlike the rest: the newest rows, or whole groups of pictures.
+    """Let a model learn held-out data that is unlike the rest, if its task wants that.
 
-    Say so if it has; it has no true score after that. Friends keep their one model, unless it is stale.
+    Say so if it has; it has no true score after that.
     """
-    manifest, is_alone = folder.manifest(), not folder.has_others()
-    if manifest.solves_head and is_alone:
-        work = _learn_groups
-    elif (
-        getattr(model.cfg, "has_time", False)
-        and not manifest.by_columns
-        and (is_alone or result.has_ended(folder))
-    ):
-        work = _learn_newest if is_alone else _learn_newest_after_drift
-    else:
+    is_alone, has_ended = not folder.has_others(), result.has_ended(folder)
+    work = commands_of(model.task).learning_held_out(model, is_alone=is_alone, has_ended=has_ended)
+    if work is None:
         return ""
     with suppress(P2PTrainError):
         return _remembered(folder, model, f"{FILE}.whole", work)
     return ""
-
-
-def _learn_groups(model: TrainedModel, splits: Splits) -> str:
-    from p2ptrain.tasks.pictures.model import solve_from_all
-
-    return "which has learnt the held-out pictures after they were scored" * solve_from_all(
-        model.cfg, model.net
-    )
-
-
-def _learn_newest_after_drift(model: TrainedModel, splits: Splits) -> str:
-    from p2ptrain.trainer import own_model
-
-    return _learn_newest(model, splits) if own_model.has_drifted(model, splits) else ""
-
-
-def _learn_newest(model: TrainedModel, splits: Splits) -> str:
-    from p2ptrain.trainer import at_home
-
-    if not splits.test.source.is_by_time:
-        return ""
-    outcome = at_home.with_newest(model.task, model.cfg, model.setup, splits, model.vector.flat)
-    model.vector.load(outcome.trainer.vector.flat)
-    return "which has learnt the newest rows after they were scored" if outcome.step else ""
 
 
 def _asked_for(model: TrainedModel, splits: Splits) -> str:
@@ -106,22 +85,13 @@ def _asked_for(model: TrainedModel, splits: Splits) -> str:
     return f"the common model, since training on your files did not lower its loss of {number(outcome.loss)}"
 
 
-def _if_joining_is_a_loss(model: TrainedModel, splits: Splits) -> str:
-    from p2ptrain.trainer import own_model
-
-    outcome = own_model.instead_of_common(model, splits)
-    return f"{_take(model, outcome)}; {COMMON_HINT}" if outcome else ""
-
-
 def _take(model: TrainedModel, outcome: Outcome) -> str:
     model.vector.load(outcome.trainer.vector.flat)
     losses = f"from {number(outcome.first_loss)} to {number(outcome.loss)}"
     return f"your own model: {outcome.step:,} steps on your files lowered their validation loss {losses}"
 
 
-def _remembered(
-    folder: SwarmFolder, model: TrainedModel, name: str, work: Callable[[TrainedModel, Splits], str]
-) -> str:
+def _remembered(folder: SwarmFolder, model: TrainedModel, name: str, work: Training) -> str:
     """Let `work` change the model and say how, unless it has done that for these weights and files."""
     from safetensors import SafetensorError, safe_open
     from safetensors.torch import save_file

@@ -82,6 +82,6 @@ def loop_sampler(
         from p2ptrain.trainer.sampling import generate_text
 
         return at_temperature(partial(generate_text, net, tokenizer), temperature), True
-    from p2ptrain.tasks.pictures.answering import classify_by_timm
+    from p2ptrain.models.classifying import classify_by_timm
 
     return lambda prompt: classify_by_timm(net, prompt), False

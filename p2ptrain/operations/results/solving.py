@@ -1,4 +1,4 @@
-"""Makes a model from summaries in a command: a table's, or a head or an adapter that is out of date."""
+"""Makes a model in a command: from spare summaries, or from newer ones than the result has."""
 
 from typing import TYPE_CHECKING
 
@@ -6,13 +6,14 @@ from p2ptrain.coordination.result import Best, Result
 from p2ptrain.display import scores
 from p2ptrain.home import result
 from p2ptrain.home.home import Home
-from p2ptrain.node.ending.solved.pool import Model, Pool
 from p2ptrain.operations.frontend import waiting
 from p2ptrain.operations.swarms.summaries import standings
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.messages import JUDGES_MAX
 from p2ptrain.protocol.summaries import FOLDER
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import plural
+from p2ptrain.strategies.summaries.pool import Model, Pool
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -23,11 +24,11 @@ if TYPE_CHECKING:
 def has_summaries(folder: SwarmFolder) -> bool:
     """Return whether the result comes from summaries. Before the first adapter, it does not."""
     manifest = folder.manifest()
-    if manifest.combines_adapters:
+    if manifest.summaries is Summaries.COMBINED:
         return bool(stored_pool(folder).authors)
-    if manifest.summarises_rows:
+    if manifest.summaries is Summaries.SPARE:
         return _lacks_an_author(folder)
-    return manifest.solves_head and (folder.path / FOLDER / "entries").exists()
+    return manifest.summaries.give_head and (folder.path / FOLDER / "entries").exists()
 
 
 def _lacks_an_author(folder: SwarmFolder) -> bool:
@@ -73,15 +74,16 @@ def solve_here(model: TrainedModel, folder: SwarmFolder, pool: Pool) -> str:
 
     head = model.task.head(model.cfg) if model.task.head else None
     assert head is not None
-    task = folder.manifest().task
-    with waiting("solving the head" if task == "pictures" else "combining the members' summaries"):
-        if model.step is not None and task != "text":  # it has other weights
+    manifest = folder.manifest()
+    summaries, is_adapter = manifest.summaries, manifest.summaries is Summaries.COMBINED
+    with waiting("solving the head" if summaries.give_head else "combining the members' summaries"):
+        if model.step is not None and not is_adapter:  # it has other weights
             model.vector.load(build(model.setup).vector.flat)
         model.summaries = summaries_of(folder, pool, pool.base)
         refused = head.solve(model.net, pool.base.summaries, model.summaries.read)
     if not (members := len(pool.base.summaries) - len(refused)):
         raise WeightsError("no member's summary can be used", "see `p2ptrain swarm summaries`")
     model.step = 0
-    if task == "table":
+    if summaries is Summaries.SPARE:
         return f"the model from the summaries of {plural(members, 'member')}, who have trained apart"
-    return scores.solved(members, is_text=task == "text")
+    return scores.solved(members, manifest.traits.examples, is_text=is_adapter)

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from p2ptrain.coordination.result import Result
+from p2ptrain.coordination.result import Result, has_common_model
 from p2ptrain.home import outcome, result
 from p2ptrain.home.home import Home
 from p2ptrain.home.result import Fetched
@@ -25,7 +25,7 @@ def is_visitor(folder: SwarmFolder) -> bool:
     if isinstance(folder, PastStage):
         return False
     has_trained = has_checkpoint(folder) or (stored is not None and stored.result.best is not None)
-    return not has_trained and folder.manifest().has_common_model and folder.has_others()
+    return not has_trained and has_common_model(folder.manifest()) and folder.has_others()
 
 
 def is_about_to_train(home: Home, folder: SwarmFolder) -> bool:
@@ -38,7 +38,7 @@ def weights(folder: SwarmFolder) -> Fetched | None:
     """Return what a visitor has fetched, unless the members' summaries here make a model of more members."""
     manifest, ended = folder.manifest(), outcome.read(folder)
     fetched = result.accepted(folder, Result())
-    if fetched is None or not manifest.has_summaries:
+    if fetched is None or not manifest.summaries:
         return fetched
     authors = len(solving.stored_pool(folder).authors)
     is_whole = fetched.held.standing.is_final and ended is not None and authors <= ended.learnt_from

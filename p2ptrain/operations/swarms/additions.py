@@ -1,7 +1,7 @@
 """Widens a swarm's model by a member's classes, categories or columns."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -13,44 +13,48 @@ from p2ptrain.protocol.manifest import Settings
 from p2ptrain.system import durable
 from p2ptrain.system.polling import poll
 from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.commands import commands_of
+from p2ptrain.trainer.file_tasks import about
 from p2ptrain.trainer.swarm_files import SwarmFileStore
+from p2ptrain.trainer.task import Task
 
 if TYPE_CHECKING:
     from p2ptrain.data.additions import Additions
     from p2ptrain.home.swarms import SwarmFolder
 
 
-def grant(home: Home, folder: SwarmFolder, module: Any, additions: Additions, yes: bool) -> None:
+def grant(home: Home, folder: SwarmFolder, task: Task, additions: Additions, yes: bool) -> None:
     from p2ptrain.home import stages
 
     additions.check()
     manifest = folder.manifest()
     with durable.staging(home.path, "founding-") as new:
-        settings = _widened(folder, module, additions, new)
-        if all(settings.get(name) == manifest.task_config.get(name) for name in ("schema", "classes")):
+        settings = _widened(folder, task, additions, new)
+        names = [name for name in about(manifest.task).widened if name != "about"]  # that one only has words
+        if all(settings.get(name) == manifest.task_config.get(name) for name in names):
             say("the model has all of that already")
             if not stages.has_entered(folder):  # the command that added it was interrupted
                 _restart(home, folder)
             return
         check_room(folder)
         warn("\n  ".join(["the model gets:", *additions.lines()]))
-        origin = "the members' summaries" if manifest.solves_head else "the trained model"
+        origin = "the members' summaries" if manifest.summaries.give_head else "the trained model"
         confirm(f"Add this, and begin a new run from {origin}?", yes)
         add_files(new, folder.files)
     settings.pop("start", None)
-    if not manifest.solves_head:  # the summaries stay, and fit only the pretrained model
+    if not manifest.summaries.give_head:  # the summaries stay, and fit only the pretrained model
         settings |= _start_from_trained(home, folder, settings)
     sign(folder, replace(manifest, task_config=settings))
     _restart(home, folder)
 
 
-def _widened(folder: SwarmFolder, module: Any, additions: Additions, new: Path) -> Settings:
+def _widened(folder: SwarmFolder, task: Task, additions: Additions, new: Path) -> Settings:
     """Return the settings of the wider model, whose files go into the folder `new`."""
     settings = folder.manifest().task_config
     schema = SwarmFileStore(folder.files).get(str(settings["schema"]), "the classes or columns")
     swarm_files.link(schema, new / schema.name)
     with swarm_files.using(new):
-        return dict(settings | module.widened(module.task.configure(settings), additions))
+        return dict(settings | commands_of(task).widened(task.configure(settings), additions))
 
 
 def _restart(home: Home, folder: SwarmFolder) -> None:

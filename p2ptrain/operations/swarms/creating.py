@@ -21,11 +21,13 @@ from p2ptrain.operations.swarms import pinning
 from p2ptrain.operations.swarms.manifests import with_steps
 from p2ptrain.operations.tasks.loading import allow_swarms_import, load_torch, short_name
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.system import durable, full_disk
 from p2ptrain.trainer import image_recipe, swarm_files
 from p2ptrain.trainer.data import folders, mix
-from p2ptrain.trainer.task import derived_settings, is_file_task
+from p2ptrain.trainer.file_tasks import about, is_file_task, with_traits
+from p2ptrain.trainer.task import derived_settings
 
 
 def is_meant(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
@@ -80,7 +82,7 @@ def draft_swarm(
 ) -> SwarmFolder:
     """Create a swarm in `place`, with the settings that its task derives from the files, and `plan` adds.
 
-    Unless the user `has_goal`, a table's run gets its usual steps.
+    Unless the user `has_goal`, the run gets its task's usual steps.
 
     Raises:
         P2PTrainError: a setting or a file is invalid.
@@ -101,11 +103,12 @@ def draft_swarm(
         finally:
             swarm_files.use("")
         replacing.end_if_shared(manifest, files)
+        manifest = with_traits(manifest)
         _refuse_if_it_cannot_pool(manifest)
-        if manifest.only_solves:
+        if manifest.summaries is Summaries.SOLVED:
             manifest = replace(manifest, steps=0)
-        if manifest.task == "table" and not (has_goal or manifest.steps):
-            manifest = replace(manifest, steps=int(manifest.task_config.get("usual_steps") or 0))
+        elif not (has_goal or manifest.steps):
+            manifest = replace(manifest, steps=about(manifest.task).usual_steps(manifest.task_config))
         node_setup(manifest, identity.peer)
         folder = Swarms(place).create(manifest, identity, new_seed())
         if files.exists():
@@ -134,24 +137,6 @@ def _with_pipeline_settings(
     return with_split(_with_derived_settings(with_untied_embeddings(manifest), own, plan))
 
 
-def _with_head(manifest: Manifest) -> Settings:
-    """Let the task `pictures` solve its head, unless another choice of the founder's rules that out."""
-    settings = manifest.task_config
-    if manifest.task != "pictures" or not is_file_task(manifest.task):
-        return settings
-    is_plain = manifest.strategy == "gossip" and not manifest.has_race and manifest.objective == "all"
-    is_plain &= "unlike" not in manifest.strategy_config
-    is_own = settings.get("data", "own") == "own" and not folders.hub_data()
-    if not (is_plain and is_own and settings.get("model")):
-        if settings.get("head", "trained") == "trained":
-            return settings
-        raise ConfigError(
-            "a solved head needs `model`, each member's own pictures, and `gossip` with its usual objective",
-            "leave out `head`",
-        )
-    return {"head": "auto", **settings}
-
-
 def _with_derived_settings(
     manifest: Manifest, own: OwnData, plan: Callable[[Manifest], Manifest] | None
 ) -> Manifest:
@@ -160,7 +145,7 @@ def _with_derived_settings(
         return manifest  # nothing to derive or check, so avoid importing torch
     if is_file_task(manifest.task) and (manifest.parts > 1 or manifest.pool):  # splitting needs equal data
         settings = {"data": "same", **settings}
-    settings = _with_head(replace(manifest, task_config=settings))
+    settings = about(manifest.task).founding(replace(manifest, task_config=settings))
     if plan is not None:
         return plan(replace(manifest, task_config=settings))
     return replace(manifest, task_config=derived_settings(manifest.task, manifest.format, settings))

@@ -10,6 +10,7 @@ from p2ptrain.operations.home import RESTART_S, daemon_status, notify_daemon
 from p2ptrain.operations.swarms.manifests import make_manifest
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.schedule import redirected
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.system.polling import poll
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ GOAL_FIELDS = {"steps", "tokens", "target_loss"}
 def check(folder: SwarmFolder, changes: dict[str, Any]) -> None:
     """Raise ConfigError if this computer cannot give the swarm that goal."""
     manifest = folder.manifest()
-    if manifest.only_solves and changes.keys() <= GOAL_FIELDS:
+    if manifest.summaries is Summaries.SOLVED and changes.keys() <= GOAL_FIELDS:
         return
     if changes.get("tokens") and manifest.plan is None:
         raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
@@ -32,7 +33,7 @@ def change(home: Home, folder: SwarmFolder, changes: dict[str, Any]) -> bool:
     """Change fields of the manifest, and return whether members had to be told."""
     poll(lambda: not _is_restarting(home), RESTART_S)
     before = folder.manifest()
-    if before.only_solves and changes.keys() <= GOAL_FIELDS:
+    if before.summaries is Summaries.SOLVED and changes.keys() <= GOAL_FIELDS:
         warn(
             "this swarm solves its head and takes no steps, so it needs no goal; `--set head=trained` has one"
         )

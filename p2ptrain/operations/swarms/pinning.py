@@ -11,6 +11,7 @@ from p2ptrain.operations.frontend import waiting, warn
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.experiment import DEFAULTS_MAX, Experiment, Sketch
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.traits import Traits
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import source_files
 from p2ptrain.trainer.task import Task, find, is_built_in, user_code
@@ -32,7 +33,7 @@ def setting_names(task: Task) -> list[str]:
 
 
 def pinned(manifest: Manifest, name: str = "") -> Manifest:
-    """Add the task's version, the value of every setting, and the digests of its code and its data."""
+    """Add the task's version and traits, every setting's value, and the digests of its code and its data."""
     task = find(manifest.task, manifest.format)
     if not (isinstance(task.version, str) and 0 < len(task.version) <= VERSION_CHARS_MAX):
         raise ConfigError("the task's version is no short text", 'use one such as "2"')
@@ -58,9 +59,17 @@ def pinned(manifest: Manifest, name: str = "") -> Manifest:
     code = source_files.digests(manifest.task, defaults)
     experiment = Experiment(name=name, code=code, defaults=tuple(defaults), data=data, best_by=task.best_by)
     settings = manifest.task_config | plain
-    return replace(
-        manifest, task_version=task.version, task_config=settings, pins_version=True, experiment=experiment
-    )
+    manifest = replace(manifest, task_version=task.version, task_config=settings, traits=_traits(task, cfg))
+    return replace(manifest, pins_version=True, experiment=experiment)
+
+
+def _traits(task: Task, cfg: Any) -> Traits:
+    """Return what the task declares, as every member will read it."""
+    with user_code("`traits` fails"):
+        traits = msgspec.convert(msgspec.to_builtins(task.traits(cfg)), Traits) if task.traits else Traits()
+        if traits.summaries and not (task.head and task.head(cfg)):
+            raise ConfigError("the task's traits ask for summaries, but it has no `head`", "give it one")
+    return traits
 
 
 def _sketches(task: Task, cfg: Any) -> dict[str, Sketch]:

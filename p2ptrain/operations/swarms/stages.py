@@ -21,10 +21,12 @@ from p2ptrain.planning.stage import OF_THE_FILES
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.signed_envelope import STAGES_MAX
+from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.version import PROTOCOL
 from p2ptrain.system import durable, full_disk
 from p2ptrain.system.polling import poll
 from p2ptrain.trainer.data import folders, mix
+from p2ptrain.trainer.file_tasks import with_traits
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -119,7 +121,7 @@ def sign(folder: SwarmFolder, manifest: Manifest) -> None:
     was_private = consent.is_private(folder)
     folder.decide(
         lambda state: replace(
-            state, stage=stage, manifest=manifest.encode(), aim=None, was_private=was_private
+            state, stage=stage, manifest=with_traits(manifest).encode(), aim=None, was_private=was_private
         )
     )
 
@@ -285,7 +287,7 @@ def _same_group(before: Manifest) -> dict[str, Any]:
     from p2ptrain.planning.hardware import named_card
 
     plan = before.plan
-    if plan is None or not plan.people or before.combines_adapters:
+    if plan is None or not plan.people or before.summaries is Summaries.COMBINED:
         return {}
     group = {
         "people": plan.people,

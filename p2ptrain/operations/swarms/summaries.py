@@ -10,8 +10,10 @@ from p2ptrain.operations.frontend import say
 from p2ptrain.operations.home import notify_daemon
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.summaries import AUTHORS_MAX, CLASS_MIN
-from p2ptrain.protocol.types import PeerId, clean
+from p2ptrain.protocol.summaries import AUTHORS_MAX
+from p2ptrain.protocol.traits import Summaries
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.trainer.file_tasks import about
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -21,30 +23,12 @@ if TYPE_CHECKING:
 
 def what_a_summary_reveals(manifest: Manifest) -> list[str]:
     """Return the sentences that a member should read before its summary leaves; none for other swarms."""
-    if manifest.combines_adapters:
-        return [
-            "members and the server keep your adapter, until `p2ptrain swarm summaries withdraw`",
-            "it gives your answers to whoever asks, and shows which words your chats mostly use",
-        ]
-    if manifest.summarises_rows:
-        rows = clean(str(manifest.task_config["cluster_min"]))
-        return [
-            "with a server, all keep a summary of your table, until `p2ptrain swarm summaries withdraw`",
-            f"it has your model, the means of clusters of {rows} rows or more, and how rows vary around them",
-        ]
-    if not manifest.solves_head:
+    if not manifest.summaries:
         return []
-    least = manifest.task_config.get("class_min", CLASS_MIN)
-    small = f"a class with under {clean(str(least))} training pictures is left out"
-    if not isinstance(least, int) or least < CLASS_MIN:
-        small = "even a class of one or two pictures is in it, and shows roughly what they look like"
-    return [
-        "members and the server keep a summary of your pictures, until `p2ptrain swarm summaries withdraw`",
-        "it has the size of each class, its average look to the model, and the main ways in which they vary",
-        "whoever has one of your pictures can guess, better than by chance, whether you used it",
-        "two of your summaries together show the average of a batch of pictures that you added or removed",
-        small,
-    ]
+    task = about(manifest.task)
+    keepers = "with a server, all" if manifest.summaries is Summaries.SPARE else "members and the server"
+    first = f"{keepers} keep {task.summary}, until `p2ptrain swarm summaries withdraw`"
+    return [first, *task.summary_reveals(manifest.task_config)]
 
 
 def who_must_meet(manifest: Manifest) -> str:
@@ -53,7 +37,7 @@ def who_must_meet(manifest: Manifest) -> str:
 
 
 def check_solved(folder: SwarmFolder) -> None:
-    if not folder.manifest().has_summaries:
+    if not folder.manifest().summaries:
         raise ConfigError(
             f"`{folder.title}` has no summaries",
             "they are for tables, and for pictures or chats with a pretrained `model`",
@@ -89,7 +73,7 @@ def withdraw(home: Home, folder: SwarmFolder, *, undo: bool) -> None:
 
     check_solved(folder)
     summaries.set_withdrawn(folder, not undo)
-    if folder.manifest().combines_adapters:
+    if folder.manifest().summaries is Summaries.COMBINED:
         kept = "exported models keep what they learnt from it, and so do adapters that were trained beside it"
         say("your chats will be learnt again" if undo else f"your adapter is withdrawn; {kept}")
         return notify_daemon(home, folder)
@@ -98,7 +82,7 @@ def withdraw(home: Home, folder: SwarmFolder, *, undo: bool) -> None:
     else:
         say("your summary is withdrawn: members delete it, and make their model without it")
         say("models that they have exported keep what they learnt from it")
-    if not (undo or folder.manifest().only_solves):
+    if not (undo or folder.manifest().summaries is Summaries.SOLVED):
         say("p2ptrain still trains on your files while it runs here, and the model keeps what it has learnt")
     return notify_daemon(home, folder)
 

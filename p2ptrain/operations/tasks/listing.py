@@ -13,7 +13,8 @@ from msgspec import Struct
 
 from p2ptrain.operations.tasks.descriptions import BUILT_IN, field_meanings
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.trainer.task import ENTRY_POINTS, FILE_TASKS, TaskPackage, find, known, package_of
+from p2ptrain.trainer import file_tasks
+from p2ptrain.trainer.task import TaskPackage, find, known, package_of
 
 SHIPPED = "shipped"
 
@@ -72,7 +73,7 @@ def data_label(needs: str) -> str:
 
 def catalogue() -> list[TaskListing]:
     """List all available tasks. Their modules are parsed, not imported."""
-    installed = {entry.name: entry for entry in entry_points(group=ENTRY_POINTS)}
+    installed = {entry.name: entry for entry in entry_points(group=file_tasks.ENTRY_POINTS)}
     return [_entry(name, installed.get(name)) for name in known()]
 
 
@@ -100,11 +101,11 @@ def describe(reference: str) -> TaskDetails:
 
 def _entry(name: str, installed: EntryPoint | None) -> TaskListing:
     built_in = importlib.util.find_spec(f"p2ptrain.tasks.{name}")
-    if built_in is not None and built_in.origin and not (installed and name in FILE_TASKS):
+    if built_in is not None and built_in.origin and not (installed and name in file_tasks.built_in()):
         file = Path(built_in.origin)
         file = file.with_name("task.py") if built_in.submodule_search_locations else file
         tree = ast.parse(file.read_text(encoding="utf-8"))
-        needs = USER_FILES if name in FILE_TASKS else _needs(tree)
+        needs = USER_FILES if name in file_tasks.built_in() else _needs(tree)
         return TaskListing(name, _first_sentence(ast.get_docstring(tree) or ""), BUILT_IN, needs)
     assert installed is not None
     package = installed.dist

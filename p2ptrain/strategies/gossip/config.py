@@ -95,7 +95,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def compared_examples(self, ctx: Context) -> int:
         """Return those of a first comparison. A full one costs nearly 3 steps in every `TEXT_APART`."""
-        if self.mix_examples or not ctx.manifest.pretrains_on_own_texts:
+        if self.mix_examples or not ctx.manifest.traits.pretrains:
             return self.examples(ctx)
         return max(COMPARED_MIN, self.examples(ctx) // 4)
 

@@ -52,7 +52,9 @@ class Ending:
         """Return the number of final turns."""
         partners = len(ctx.partners())
         due = self._config.consensus * report_gossip.turns(partners + 1) if partners else 0
-        if partners == 1 and ctx.manifest.fine_tunes:  # a pair agrees in one exchange, and these are in f32
+        if (
+            partners == 1 and ctx.manifest.traits.fine_tunes
+        ):  # a pair agrees in one exchange, and these are in f32
             due = min(due, 2)
         self._tries_left = TRIES_PER_TURN * due
         return due

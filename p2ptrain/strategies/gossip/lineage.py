@@ -20,7 +20,7 @@ class Youth:
 
     def lasts(self, ctx: Context, step: int, snapshot_age: int) -> bool:
         """Call this at the end of each exchange."""
-        if not ctx.manifest.pretrains_on_own_texts:
+        if not ctx.manifest.traits.pretrains:
             return False
         if not self._interval:
             usual = ctx.pacing.interval(TEXT_APART, overlaps=True)

@@ -14,7 +14,7 @@ from p2ptrain.protocol.types import PeerId, Seconds
 def is_late(ctx: Context, exchange_s: Seconds) -> bool:
     """Return whether whole weights arrive late, if exchanging them takes this long."""
     shortest_s = max(TEXT_APART * ctx.pacing.gauges.step_s, OWN_DATA_S)
-    return ctx.manifest.pretrains_on_own_texts and exchange_s >= LATE_INTERVALS * shortest_s
+    return ctx.manifest.traits.pretrains and exchange_s >= LATE_INTERVALS * shortest_s
 
 
 def asks_fragment(ctx: Context, partner: PeerId, exchange_s: Seconds) -> bool:

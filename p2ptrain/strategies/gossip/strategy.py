@@ -337,7 +337,7 @@ class Strategy:
         request = requested(ctx.now, sender, swap)
         if self._phase is Phase.DONE:
             return self._answer_when_done(sender, swap)
-        allows_fragments = self._timing is not None and ctx.manifest.pretrains_on_own_texts
+        allows_fragments = self._timing is not None and ctx.manifest.traits.pretrains
         if not ctx.trusts(sender) or (swap.is_fragment and not allows_fragments):
             return [Send(sender, Busy(swap.number))]
         self._on_peer_turn(ctx, swap.turn)
@@ -467,9 +467,7 @@ class Strategy:
             part, took = self._push_sum.accept_mass(meeting, share * meeting.share)
             share, replies = part / meeting.share, [took]
         # With own texts, half-trained weights would be refused, so a smaller lead is worth adopting.
-        ahead = (
-            averaging.age.at(step) + TEXT_APART if ctx.manifest.pretrains_on_own_texts else self._far_ahead
-        )
+        ahead = averaging.age.at(step) + TEXT_APART if ctx.manifest.traits.pretrains else self._far_ahead
         may_adopt = (self._catch_up.may_join or is_young) and not meeting.is_fragment
         if may_adopt and self._timing is not None and meeting.their_age >= ahead:
             replies += self._catch_up.measure(meeting.theirs, examples, meeting.their_age)

@@ -61,5 +61,5 @@ class Verdict:
 
         A newcomer's GPT needs a few exchanges to come close, and one fragment says little about the others.
         """
-        patience = IN_A_ROW if ctx.manifest.pretrains_on_own_texts else 1
+        patience = IN_A_ROW if ctx.manifest.traits.pretrains else 1
         return not meeting.is_fragment and ctx.pacing.outcomes.refused.get(meeting.partner, 0) >= patience

@@ -2,7 +2,8 @@
 
 Each file imports only those above it.
 
-    settings    config.py       the settings of the task, and the format of the model's pictures
+    settings    about.py        what the core knows of the task without loading it
+                config.py       the settings of the task, and the format of the model's pictures
 
     read        cutting.py      the part of a picture that a pretrained model sees
                 squares.py      that part, decoded once
@@ -33,7 +34,10 @@ Each file imports only those above it.
                 inspecting.py   a new swarm's settings, mostly without torch
                 export.py       the exported folder
 
-`node/ending/solved/` decides when to solve, and `daemon/training/summaries.py` passes the summaries on.
+    use         sorting.py      copies pictures into a folder for each class
+                commands.py     what `try`, `evaluate` and `swarm add` do
+
+`strategies/summaries/` decides when to solve, and `daemon/training/summaries.py` passes the summaries on.
 What other tasks share is elsewhere: decoding in `loaders/images.py`, splits in `data/sources/`, and the
 scores by class in `trainer/scoring.py`.
 """

@@ -13,6 +13,7 @@ from p2ptrain.data.loaders import images
 from p2ptrain.data.loaders.files import walk
 from p2ptrain.data.sources.reading_report import ReadingReport
 from p2ptrain.models.classification import random_gallery
+from p2ptrain.models.classifying import likeliest_lines, path_of
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.pictures.classifier import scores_and_features
 from p2ptrain.tasks.pictures.config import Config, side_of
@@ -22,7 +23,6 @@ from p2ptrain.tasks.pictures.inputs import prepare
 from p2ptrain.tasks.pictures.reading import load_square
 from p2ptrain.tasks.pictures.solving import Known
 from p2ptrain.trainer import activity
-from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import LabelledImage
 
 NONE_OF_THESE = "none of these"
@@ -43,11 +43,11 @@ class Answer(NamedTuple):
 
 def sample(net: nn.Module, cfg: Config, prompt: str, known: Known | None = None) -> str:
     """List the most likely classes for an image file."""
-    pixels = load_square(_path_of(prompt), side_of(cfg), cut_of(cfg))
+    pixels = load_square(path_of(prompt), side_of(cfg), cut_of(cfg))
     (chances,), (is_stranger,) = _judge(net, cfg, [pixels], known)
     names = cfg.names
     labels = known.labels if known else list(range(len(names)))
-    likeliest = _format_predictions(chances[labels], [names[at] for at in labels])
+    likeliest = likeliest_lines(chances[labels], [names[at] for at in labels])
     return f"{NONE_OF_THESE}; it is least unlike:\n{likeliest}" if is_stranger else likeliest
 
 
@@ -117,24 +117,3 @@ def _predict(net: nn.Module, cfg: Config, pixels: Tensor) -> Tensor:
 
 def _prepared(net: nn.Module, cfg: Config, pixels: Tensor) -> Tensor:
     return prepare(cfg, (pixels.to(next(net.parameters()).device), torch.zeros(len(pixels))), False)[0]
-
-
-@torch.no_grad()
-def classify_by_timm(net: Any, prompt: str) -> str:
-    """Classify an image file with the timm model of a custom training loop."""
-    preprocessing = net.pretrained_cfg
-    mean, std = torch.tensor([preprocessing["mean"], preprocessing["std"]]).view(2, 3, 1, 1)
-    pixels = load_square(_path_of(prompt), preprocessing["input_size"][-1])[None]
-    scores = net((pixels / 255 - mean) / std)
-    return _format_predictions(scores[0].softmax(0), [f"class {number}" for number in range(net.num_classes)])
-
-
-def _path_of(prompt: str) -> Path:
-    if not prompt:
-        raise ConfigError("no image was given", "give the path of an image file")
-    return folders.parse_path(prompt)
-
-
-def _format_predictions(probabilities: Tensor, names: list[str]) -> str:
-    best = probabilities.topk(min(3, len(names)))
-    return "\n".join(f"{names[at]}: {100 * share:.0f} %" for share, at in zip(*best, strict=True))

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2ptrain.protocol.summaries import FEATURES_MAX
+from p2ptrain.tasks.pictures.about import FEATURES_MAX
 from p2ptrain.trainer.weights.evaluate import evaluating
 from p2ptrain.trainer.weights.vector import raw_bytes
 

@@ -10,7 +10,7 @@ from p2ptrain.data import base_model, own_files
 from p2ptrain.data.own_files import HasGroups, PretrainedConfig
 from p2ptrain.data.sources.reading_report import listed
 from p2ptrain.protocol.errors import ConfigError, ManifestError
-from p2ptrain.protocol.summaries import CLASS_MIN
+from p2ptrain.tasks.pictures.about import CLASS_MIN
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.task import Predicted, added_setting
 
@@ -75,6 +75,11 @@ class Config(HasGroups, PretrainedConfig):
         An existing swarm that names no edition has the first.
         """
         return self.edition == EDITION or not (self.edition or self.schema)
+
+    @property
+    def named_edition(self) -> int:
+        """A file of weights names it, so that it can be used rightly without its swarm."""
+        return self.edition
 
     @property
     def names(self) -> list[str]:

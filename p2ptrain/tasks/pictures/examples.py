@@ -9,6 +9,7 @@ import msgspec
 from torch.utils.data import Dataset
 
 from p2ptrain.data.batches import datasets
+from p2ptrain.data.loaders.images import load_picture
 from p2ptrain.data.shards import dealing as shared_data
 from p2ptrain.data.shards import tensors
 from p2ptrain.data.sources import hub_files
@@ -20,7 +21,6 @@ from p2ptrain.tasks.pictures.config import SCORED_MAX, Config, side_of
 from p2ptrain.tasks.pictures.cutting import cut_of
 from p2ptrain.tasks.pictures.index import Album, ImageIndex, album_of
 from p2ptrain.tasks.pictures.reading import ImageFolder
-from p2ptrain.tasks.pictures.squares import load_picture
 
 GROWTH_MAX = 2
 """Own pictures that are added bring their share of held-out ones. So many times the usual are scored."""

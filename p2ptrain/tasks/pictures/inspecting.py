@@ -13,7 +13,7 @@ from p2ptrain.data.sources import hub_files
 from p2ptrain.data.sources.reading_report import detail, listed, notify
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
-from p2ptrain.protocol.summaries import FEATURES_MAX
+from p2ptrain.tasks.pictures.about import FEATURES_MAX
 from p2ptrain.tasks.pictures.classes import class_settings, small_classes, small_warning
 from p2ptrain.tasks.pictures.config import EDITION, SCORED_MAX, Config, Preprocessing
 from p2ptrain.tasks.pictures.index import LAYOUT_HINT, ImageIndex, album_of, digest, has_classes

@@ -6,7 +6,6 @@ from typing import NamedTuple
 from PIL import Image, ImageOps
 
 from p2ptrain.data.loaders import files, images
-from p2ptrain.data.loaders.images import FILE_BYTES_MAX
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.pictures.cutting import Cut
 
@@ -28,11 +27,11 @@ class Square(NamedTuple):
         """Raises ConfigError."""
         with files.reading(file):
             kept = _kept.pop(self._key(file), None) if _kept else None
-        return kept or self._of(load_picture(file, self.side))
+        return kept or self._of(images.load_picture(file, self.side))
 
     def thumbnail(self, file: Path, side: int) -> bytes:
         """Return `images.thumbnail`, and keep the square for `load`. Raises OSError or ConfigError."""
-        key, picture = self._key(file), load_picture(file, self.side)
+        key, picture = self._key(file), images.load_picture(file, self.side)
         if len(_kept) * self.side**2 < KEPT_PIXELS_MAX:
             _kept[key] = self._of(picture)
         return images.squeezed(picture, side)
@@ -46,9 +45,3 @@ class Square(NamedTuple):
 
 
 _kept: dict[tuple[object, ...], Image.Image] = {}
-
-
-def load_picture(file: Path, side: int) -> Image.Image:
-    content = files.read(file, bytes_max=FILE_BYTES_MAX)
-    with files.reading(file):
-        return images.displayed(content, 3, side)

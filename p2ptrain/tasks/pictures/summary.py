@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.summaries import DIRECTIONS_MAX
+from p2ptrain.tasks.pictures.about import DIRECTIONS_MAX
 
 PICTURES_PER_DIRECTION = 16
 """With this many, the head is as accurate as with the whole scatter (measured on CIFAR-10)."""

@@ -2,18 +2,21 @@
 
 Each file imports only those above it.
 
-    settings    data/table_schema.py        the swarm's description of the columns
+    settings    about.py         what the core knows of the task without loading it
+                data/table_schema.py        the swarm's description of the columns
                 config.py        the settings of the task
 
     read        reading.py       one file, as columns of text
                 scaling.py       the centre and the spread of a column of numbers, and its wrong cells
+                early_cells.py   the prices and dates of editions 1 and 2
                 columns.py       what a column holds, and its values
                 grouping.py      the column that says which rows belong together
                 timing.py        the column that says which rows are the newest
                 own_table.py     a member's files as one table, with each row in a split
                 splitting.py     the splits that count: by groups, and as the ledger has them
 
-    describe    fit.py           what a member's table has that the schema lacks, and the reverse
+    describe    identifying.py   the columns that identify people
+                fit.py           what a member's table has that the schema lacks, and the reverse
                 units.py         a member's columns that seem to be in another unit
                 describing.py    the schema, from the founder's table
 
@@ -33,6 +36,10 @@ Each file imports only those above it.
                 inspecting.py    a new swarm's settings, without torch
                 export.py        the exported folder
 
-What other tasks share is elsewhere: cells, rows and splits in `data/sources/`, columns that identify people
-in `data/personal/`, and the scores by class in `trainer/scoring.py`.
+    use         own_model.py     whether a member gets the common model, or one of its own
+                newest.py        lets a model learn the newest rows
+                commands.py      those two and `swarm add`, as the commands ask for them
+
+What other tasks share is elsewhere: cells, rows and splits in `data/sources/`, and the scores by class in
+`trainer/scoring.py`.
 """

@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from p2ptrain.data.sources import dates, early_cells, prices
+from p2ptrain.data.sources import dates, prices
 from p2ptrain.data.sources.cells import (
     MISSING,
     PLAIN,
@@ -38,7 +38,7 @@ from p2ptrain.data.sources.cells import (
 from p2ptrain.data.sources.reading_report import listed, notify
 from p2ptrain.data.table_schema import CLASSES_MAX, SPARE_INPUTS, ColumnSpec, Kind
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.table import scaling
+from p2ptrain.tasks.table import early_cells, scaling
 from p2ptrain.tasks.table.reading import SAMPLE_CELLS, RawColumn, RawTable, as_floats
 
 CATEGORIES_MAX = 100

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from p2ptrain.data import own_files
 from p2ptrain.data.additions import Additions, NewClassesError
-from p2ptrain.data.personal import columns as personal_columns
 from p2ptrain.data.sources.cells import column_key
 from p2ptrain.data.sources.reading_report import listed
 from p2ptrain.data.table_schema import ColumnSpec, TableSchema
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks.table import identifying
 from p2ptrain.tasks.table.columns import ParsedColumn
 from p2ptrain.tasks.table.config import Config
 
@@ -20,7 +20,7 @@ from p2ptrain.tasks.table.config import Config
 def identifies(column: ParsedColumn, spec: ColumnSpec) -> str:
     """Return what a column holds if it identifies people, and otherwise "". `spec` describes it."""
     is_date = spec.kind not in ("number", "category")
-    return "" if is_date else personal_columns.identifies(column.name, column.some_cells, spec.categories)
+    return "" if is_date else identifying.identifies(column.name, column.some_cells, spec.categories)
 
 
 def new_columns(table: Mapping[str, ParsedColumn], known: Collection[str]) -> tuple[ColumnSpec, ...]:

@@ -1,17 +1,13 @@
 """Your own table: a small model predicts one column of it from the others."""
 
-from collections.abc import Collection
-from dataclasses import replace
-
-from p2ptrain.data.additions import Additions
 from p2ptrain.data.sources.cells import column_key
 from p2ptrain.data.sources.reading_report import listed, notify
-from p2ptrain.protocol.manifest import SHARED, Settings
+from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.tasks.table import fit, units
 from p2ptrain.tasks.table.alone import alone
 from p2ptrain.tasks.table.answering import predict, sample
-from p2ptrain.tasks.table.config import Config, schema_of
-from p2ptrain.tasks.table.describing import named_columns, schema_settings, widened_schema
+from p2ptrain.tasks.table.commands import TableCommands
+from p2ptrain.tasks.table.config import Config
 from p2ptrain.tasks.table.examples import data
 from p2ptrain.tasks.table.export import export
 from p2ptrain.tasks.table.inspecting import inspect
@@ -19,24 +15,6 @@ from p2ptrain.tasks.table.model import features, model, prepare, training_loss
 from p2ptrain.tasks.table.own_table import read_own_table
 from p2ptrain.tasks.table.summary import TableHead
 from p2ptrain.trainer.task import Task
-
-
-def additions(cfg: Config, kept: Collection[str] = ()) -> Additions:
-    """Return the classes, categories and columns of this member's table that the model lacks.
-
-    Columns that identify people are left out, unless this member has named them as `kept`.
-    """
-    table = read_own_table(cfg)
-    keys = named_columns(replace(cfg, keep=",".join(kept)), "keep", table)
-    found = fit.additions(table.columns, schema_of(cfg), table.ignored(cfg), keys)
-    if names := listed(fit.withheld(table.columns, schema_of(cfg), table.ignored(cfg), keys), 30):
-        notify(f"left out, as other members would get what identifies people: {names}; see --keep")
-    return found
-
-
-def widened(cfg: Config, added: Additions) -> Settings:
-    """Return the settings that change if the model gets these."""
-    return schema_settings(widened_schema(schema_of(cfg), added))
 
 
 def compare(cfg: Config) -> list[str]:
@@ -74,5 +52,6 @@ task = Task(
     export=export,
     predict=predict,
     alone=alone,
+    commands=TableCommands(),
     head=lambda cfg: TableHead(cfg) if cfg.cluster_min and cfg.data == "own" else None,
 )

@@ -55,6 +55,7 @@ from p2ptrain.protocol.manifest import CLASSES, KEEP, Formation, Manifest, Setti
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.shared_effects import SharedEffect
 from p2ptrain.protocol.spot_check import SpotCheck
+from p2ptrain.protocol.traits import Traits
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
 from p2ptrain.trainer.process.statements import Statement, SwarmNews
 
@@ -104,7 +105,7 @@ class PartitionPlan(Struct, frozen=True, kw_only=True):
 class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The trainer's startup parameters.
 
-    task, task_version, pins_version, experiment, task_config, codec, format: as in the manifest.
+    task, task_version, pins_version, experiment, task_config, traits, codec, format: as in the manifest.
     steps: the length of the learning rate's schedule.
     columns: partition the data by columns instead of rows.
     answers: with `columns`, whether `all` peers have the labels or only the first `one`.
@@ -123,7 +124,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     split: hold only a pipeline's stage in memory, for this many micro-batches a step; 0 holds all layers.
     data_cap: the bytes of fetched shards that stay on disk; 0 for no limit.
     is_watched: send `TrainerActivity` every few seconds, even if it has not changed.
-    divides_data: as in the manifest.
+    divides_data: as in the traits, and only under `diloco`.
     is_stage: it trains in a pipeline, and so takes no steps of its own.
     """
 
@@ -157,6 +158,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     task_version: str = "1"
     pins_version: bool = False
     experiment: Experiment | None = None
+    traits: Traits = Traits()
 
     @property
     def holds_frozen(self) -> bool:
@@ -169,7 +171,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
         names = [name for name in cls.__struct_fields__ if name in Manifest.__struct_fields__]
         shared = {name: getattr(manifest, name) for name in names}
         shared["steps"] = manifest.steps or manifest.swarm_steps
-        shared["divides_data"] = manifest.divides_data
+        shared["divides_data"] = manifest.has_history and manifest.traits.divides_data
         shared["is_stage"] = manifest.strategy == "pipeline"
         return cls(columns=manifest.by_columns, answers=manifest.answers, **shared, **local)
 

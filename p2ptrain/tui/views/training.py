@@ -164,7 +164,8 @@ def _shared(model: ViewModel) -> str:
     """Say who else has trained the weights; empty if nobody has."""
     status = model.status
     if status.result is not None and status.result.solved_from:
-        return scores.solved(status.result.solved_from, is_text=progress_of(status).is_text)
+        is_text = progress_of(status).is_text
+        return scores.solved(status.result.solved_from, status.swarm.examples, is_text=is_text)
     if status.swarm.strategy not in ONE_MODEL and not any(point.rounds for point in model.points):
         return ""
     others = {one.peer: one.name or one.short for one in status.node.peers if one.samples}

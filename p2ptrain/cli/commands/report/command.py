@@ -38,7 +38,6 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.strategies import is_personal
 from p2ptrain.operations.home import daemon_status, find_swarm, node_identity
 from p2ptrain.operations.outputs import likeness
-from p2ptrain.operations.results.model_card import shareable
 from p2ptrain.operations.results.overview import read_overview
 from p2ptrain.operations.results.report_data import (
     PeerActivity,
@@ -52,7 +51,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.scorecard import Scorecard
 from p2ptrain.protocol.types import plural
-from p2ptrain.trainer import data_record, scorecard_file
+from p2ptrain.trainer import data_record, file_tasks, scorecard_file
 from p2ptrain.trainer import token_bytes as trainer_token_bytes
 
 PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")
@@ -364,7 +363,9 @@ def _settings(manifest: Manifest) -> dict[str, str]:
     endless = "" if manifest.tokens else "until nothing improves"
     return {
         "task": f"{manifest.task}, version {manifest.task_version}",
-        "settings of the task": _format_settings(shareable(manifest.task_config)),
+        "settings of the task": _format_settings(
+            file_tasks.about(manifest.task).shareable(manifest.task_config)
+        ),
         "strategy": manifest.strategy,
         "settings of the strategy": _format_settings(manifest.strategy_config),
         "steps of each member": f"{manifest.steps:,}" if manifest.steps else endless,

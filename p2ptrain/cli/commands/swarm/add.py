@@ -1,8 +1,6 @@
 """`swarm add`: give a swarm's model the classes, categories and columns of a member's files."""
 
-from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import replace
@@ -15,8 +13,11 @@ from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.swarms.additions import grant
 from p2ptrain.operations.tasks.loading import load_torch
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.trainer import swarm_files
+from p2ptrain.protocol.types import either
+from p2ptrain.trainer import file_tasks, swarm_files
+from p2ptrain.trainer.commands import commands_of
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.task import Task, find
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
@@ -49,35 +50,33 @@ def add(
     """
     folder = find_swarm(home, name)
     manifest = folder.manifest()
-    if manifest.task not in ("pictures", "table") or not manifest.has_own_data:
-        raise ConfigError("this is for swarms of `pictures` or `table` whose members bring their own files")
+    offers = file_tasks.about(manifest.task).offers
+    if "swarm add" not in offers or not manifest.has_own_data:
+        tasks = either(f"`{name}`" for name in file_tasks.offering("swarm add"))
+        raise ConfigError(f"this is for swarms of {tasks} whose members bring their own files")
     load_torch()
     from p2ptrain.data.additions import Additions, read_request
     from p2ptrain.operations.data import migrating
-    from p2ptrain.tasks.pictures import task as pictures_task
-    from p2ptrain.tasks.table import task as table_task
 
-    module = table_task if manifest.task == "table" else pictures_task
+    task = find(manifest.task, manifest.format)
     migrating.migrate(folder)
     swarm_files.use(folder.files)
-    if kept and (module is not table_task or request or classes):
+    if kept and ("swarm add --keep" not in offers or request or classes):
         raise click.UsageError("--keep is for a table's own request; leave out REQUEST and --class.")
     if not (request or classes):
-        return _show_request(
-            folder, partial(table_task.additions, kept=kept) if kept else module.additions, module.task
-        )
+        return _show_request(folder, task, kept)
     folder.need_root()
     additions = read_request(" ".join(request)) if request else Additions()
     additions = replace(additions, classes=(*additions.classes, *map(str.strip, classes)))
-    return grant(home, folder, module, additions, yes)
+    return grant(home, folder, task, additions, yes)
 
 
-def _show_request(folder: SwarmFolder, find: Callable[[Any], Any], task: Any) -> None:
+def _show_request(folder: SwarmFolder, task: Task, kept: tuple[str, ...]) -> None:
     from p2ptrain.operations.data.files import require_data
 
     require_data(folder.manifest(), folder.own_data())
     folders.set_user_data(folder.own_data().path)
-    additions = find(task.configure(folder.manifest().task_config))
+    additions = commands_of(task).additions(task.configure(folder.manifest().task_config), kept)
     if not additions:
         return say("the model lacks nothing of your files")
     warn("\n  ".join(["the model lacks:", *additions.lines()]))

@@ -58,7 +58,7 @@ from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol import summaries as protocol_summaries
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest
-from p2ptrain.protocol.types import clean, peer_text
+from p2ptrain.protocol.types import clean, either, peer_text
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data import mix
 
@@ -120,7 +120,8 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     from p2ptrain.home.swarms import OwnData, own_identity
     from p2ptrain.operations.data.files import SHARING, confirm_sharing, resolve_data_path, typed_settings
     from p2ptrain.operations.swarms.creating import adopt, draft_swarm, founding
-    from p2ptrain.trainer.task import check_known, is_file_task
+    from p2ptrain.trainer.file_tasks import built_in, is_file_task
+    from p2ptrain.trainer.task import check_known
 
     identity, strategy = own_identity(home), options["strategy"] or "gossip"
     allow_local_import(task)
@@ -129,7 +130,7 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     path = resolve_data_path(options["data"])
     typed = typed_settings(options["task_set"], path, shares=options["share_data"])
     if (SHARING in typed or mix.is_on_hub(path)) and not is_file_task(task):
-        raise ConfigError(f"the task {task} has data of its own", "use --task text, pictures or table")
+        raise ConfigError(f"the task {task} has data of its own", f"use --task {either(built_in())}")
     if mix.is_mix(path) and task != "text":
         raise ConfigError("several --data need the task `text`", "put the files into one folder")
     if options["tokens"] and (task != "text" or options["epochs"]):
@@ -224,7 +225,7 @@ def _planner(
 ) -> Callable[[Manifest], Manifest] | None:
     """Return what plans the run, if the options ask for a plan."""
     from p2ptrain.operations.plans.planner import planned
-    from p2ptrain.trainer.task import is_file_task
+    from p2ptrain.trainer.file_tasks import is_file_task
 
     is_shared = mix.is_on_hub(path) or manifest.task_config.get("data") == SHARED
     wishes = (
@@ -509,7 +510,7 @@ def _details(folder: SwarmFolder) -> dict[str, Any]:
     manifest, membership, state = folder.manifest(), folder.membership(), folder.swarm_state()
     return {
         "id": membership.swarm.hex(),
-        **asdict(manifest),
+        **{name: one for name, one in asdict(manifest).items() if name != "traits"},
         "about": state.description,
         "role": str(membership.member.role),
         "slot": membership.member.slot,

@@ -1,4 +1,6 @@
-"""`swarm summaries`: list, withdraw and drop the summaries of members' pictures or adapters."""
+"""`swarm summaries`: list, withdraw and drop the members' summaries."""
+
+from typing import NamedTuple
 
 import click
 
@@ -11,6 +13,15 @@ from p2ptrain.home.home import Home
 from p2ptrain.operations.home import daemon_status, find_swarm, node_identity
 from p2ptrain.operations.swarms import summaries as work
 from p2ptrain.protocol.types import peer_text
+
+
+class Listed(NamedTuple):
+    """A summary, with the names of its fields in JSON. The second counts examples of any kind."""
+
+    peer: str
+    pictures: int
+    bytes: int
+    left_out: str
 
 
 @click.group(
@@ -34,23 +45,16 @@ def list_(home: Home, name: str | None, json_file: str | None) -> None:
     status, (own_name, me) = daemon_status(home, folder), node_identity(home)
     names = {one.peer: one.name for one in (status.node.peers if status else ())} | {me: f"{own_name} (you)"}
     found = [
-        (peer_text(peer), entry.examples, entry.summary.size_bytes if entry.summary else 0, reason)
+        Listed(peer_text(peer), entry.examples, entry.summary.size_bytes if entry.summary else 0, reason)
         for peer, (entry, reason) in sorted(work.standings(home, folder).items())
     ]
     if json_file is not None:
-        fields = ("peer", "pictures", "bytes", "left_out")
-        return write_json({"summaries": [dict(zip(fields, one, strict=True)) for one in found]}, json_file)
+        return write_json({"summaries": [one._asdict() for one in found]}, json_file)
     rows = [
-        [peer[:8], names.get(peer, ""), f"{pictures:,}", human_bytes(size), reason]
-        for peer, pictures, size, reason in found
+        [peer[:8], names.get(peer, ""), f"{examples:,}", human_bytes(size), reason]
+        for peer, examples, size, reason in found
     ]
-    head = [
-        "MEMBER",
-        "NAME",
-        {"pictures": "PICTURES", "table": "ROWS"}.get(folder.manifest().task, "CHATS"),
-        "SIZE",
-        "LEFT OUT",
-    ]
+    head = ["MEMBER", "NAME", folder.manifest().traits.examples.upper(), "SIZE", "LEFT OUT"]
     click.echo(table([head, *rows], right="  rr") if rows else "no summaries yet")
     return say("\n".join(work.what_a_summary_reveals(folder.manifest())))
 

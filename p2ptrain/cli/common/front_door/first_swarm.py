@@ -12,7 +12,8 @@ from p2ptrain.protocol.limits import NAME_CHARS_MAX
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
 from p2ptrain.system import durable
 from p2ptrain.trainer import image_recipe
-from p2ptrain.trainer.task import check_known, is_file_task
+from p2ptrain.trainer.file_tasks import is_file_task
+from p2ptrain.trainer.task import check_known
 
 DEFAULT_TASK = "fashion"
 DEFAULT_SETTINGS: Settings = {"augment": True, "width": 32, "dropout": 0.2, "weight_decay": 5e-4, "lr": 0.01}

@@ -16,13 +16,14 @@ from p2ptrain.display import brevity
 from p2ptrain.home.config import Config
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder, Swarms
-from p2ptrain.operations.data.files import SENT, SHARING, check_compatible, confirm_sharing, resolve_data_path
+from p2ptrain.operations.data.files import SHARING, check_compatible, confirm_sharing, resolve_data_path
 from p2ptrain.operations.plans.plan_text import member_lines
 from p2ptrain.operations.privacy import replacing, screen
 from p2ptrain.operations.swarms.creating import adopt, free_name, is_meant
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.trainer import swarm_files
+from p2ptrain.protocol.types import either
+from p2ptrain.trainer import file_tasks, swarm_files
 from p2ptrain.trainer.data import mix
 from p2ptrain.trainer.task import is_built_in
 
@@ -95,7 +96,8 @@ def choose(
             )
         folder = latest
     elif swarm is None and not swarms.all():
-        raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
+        tasks = either(f"`--task {name}`" for name in file_tasks.built_in())
+        raise ConfigError("no task was given", f"add {tasks}")
     else:
         folder = swarms.find(swarm)
         if strategy not in (None, folder.manifest().strategy):
@@ -141,7 +143,7 @@ def _draft(
     name = free_name(Swarms(home.swarms), task, name)
     args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
     args.append(f"--draft={place}")
-    if SHARING in settings and task in SENT and not mix.is_on_hub(path):
+    if SHARING in settings and file_tasks.is_file_task(task) and not mix.is_on_hub(path):
         confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
         args.append("--agreed")
     done = run(["--home", str(home.path), *args, *(f"--set={pair}" for pair in settings)])

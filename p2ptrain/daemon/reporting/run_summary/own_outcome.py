@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from p2ptrain.control.overview import Outcome, SwarmScore
 from p2ptrain.control.run import LOSS_MAX
-from p2ptrain.coordination.result import Result, goal_digest
+from p2ptrain.coordination.result import Result, ends_with_snapshot, goal_digest, has_common_model
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.home import history, snapshots
 from p2ptrain.home.result import ResultFile
@@ -74,8 +74,8 @@ class OwnOutcome:
         account = parts.progress.account
         starts = [one.time for one in (account.curve if account else ()) if one.stage == parts.folder.stage()]
         starts += [one.time for one in points if one.state == "training"]
-        offer = self._node.context.held(result.settled_offer) if manifest.has_common_model else None
-        if manifest.ends_with_snapshot and result.kept is None:
+        offer = self._node.context.held(result.settled_offer) if has_common_model(manifest) else None
+        if ends_with_snapshot(manifest) and result.kept is None:
             offer = None
         solution = result.best.solution if result.best else None
         return Outcome(

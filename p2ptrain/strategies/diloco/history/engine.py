@@ -449,7 +449,7 @@ class Engine:
         match message:
             case Catalogue():
                 self._archiver.on_catalogue(peer, message)
-            case DataRead() if self._ctx.manifest.divides_data:
+            case DataRead() if self._ctx.manifest.traits.divides_data:
                 self._reading.on_message(peer, message)
             case messages.LossReport():
                 self._archiver.on_loss_report(peer, message)

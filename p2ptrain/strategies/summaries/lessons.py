@@ -16,10 +16,8 @@ from p2ptrain.coordination import chat_steps
 from p2ptrain.coordination.chat_steps import Unseen
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.figures import Figure
+from p2ptrain.coordination.outer import RunView
 from p2ptrain.membership.blob_index import BlobIndex
-from p2ptrain.node.ending.solved.keeper import CLOSING_S, PATIENCE_S, TAG, HeadKeeper
-from p2ptrain.node.ending.solved.pool import Model
-from p2ptrain.node.run import Run
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -36,6 +34,8 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.summaries import Learnt, Lesson
 from p2ptrain.protocol.types import OWN, SOLVED, PeerId, plural, short
+from p2ptrain.strategies.summaries.keeper import CLOSING_S, PATIENCE_S, TAG, HeadKeeper
+from p2ptrain.strategies.summaries.pool import Model
 
 SLICE_MIN, SLICE_MAX = 10, 100
 """The steps between two looks at the answers; in between, half a pass."""
@@ -52,7 +52,7 @@ Work = Callable[[], list[Effect]]
 class AdapterKeeper(HeadKeeper):
     """One member's part. Its entry holds the lesson under way, so a restart goes on with that."""
 
-    def __init__(self, ctx: Context, blobs: BlobIndex, run: Run) -> None:
+    def __init__(self, ctx: Context, blobs: BlobIndex, run: RunView) -> None:
         super().__init__(ctx, blobs)
         self._run = run
         self._ready = inputs.TrainerReady(0, 0, 0, 0)

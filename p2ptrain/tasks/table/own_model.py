@@ -7,6 +7,7 @@ otherwise be a loss, and only if it still knows every class.
 
 import copy
 import math
+from typing import TYPE_CHECKING
 
 import torch
 from msgspec.structs import replace
@@ -15,10 +16,12 @@ from torch import Tensor, nn
 from p2ptrain.trainer import at_home, scoring
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import Splits
-from p2ptrain.trainer.result import TrainedModel
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.task import Predicted
 from p2ptrain.trainer.weights.evaluate import evaluating
+
+if TYPE_CHECKING:
+    from p2ptrain.trainer.result import TrainedModel
 
 CLEAR_ERRORS, CLEAR_SHARE = 2.0, 0.05
 """A loss is clearly lower if it is so by this many standard errors, and by this share."""
@@ -48,16 +51,6 @@ def instead_of_common(model: TrainedModel, splits: Splits) -> at_home.Outcome | 
     as_long = replace(model.setup, steps=model.setup.steps or model.step or 0)  # a run may stop at a plateau
     net = at_home.alone(alone.task, alone.cfg, as_long, own, model.device).trainer.net
     return outcome if _is_lower(_costs(alone, net, own, predicted), common, errors=CLEAR_ERRORS) else None
-
-
-def has_drifted(model: TrainedModel, splits: Splits) -> bool:
-    """Return whether the model is clearly worse on the newest rows than on held-out older ones."""
-    old, new = (
-        scoring.answers_of(model.net, model.task, model.cfg, one).costs
-        for one in (splits.validation, splits.test)
-    )
-    error = math.sqrt(sum(float(one.var()) / len(one) for one in (old, new)))
-    return float(new.mean() - old.mean()) > max(CLEAR_ERRORS * error, CLEAR_SHARE * float(new.mean()))
 
 
 def _costs(model: TrainedModel, net: nn.Module, splits: Splits, predicted: Predicted | None = None) -> Tensor:

@@ -12,12 +12,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context, fetch_s
-from p2ptrain.coordination.figures import Figure
+from p2ptrain.coordination.figures import Figure, figure_of
 from p2ptrain.coordination.result import Best, Solution
 from p2ptrain.membership.blob_index import BlobIndex
-from p2ptrain.node.ending.last import figure_of
-from p2ptrain.node.ending.solved.pool import Model, Pool, verdict_in
-from p2ptrain.node.requests import Then
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Declare,
@@ -33,6 +30,7 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.messages import Offer, Piece, Verdict
 from p2ptrain.protocol.summaries import Entry, Tuned
 from p2ptrain.protocol.types import SOLVED, BlobId, PeerId, Seconds, plural, short
+from p2ptrain.strategies.summaries.pool import Model, Pool, verdict_in
 
 TAG = "node:head"
 POLL_S: Seconds = 1.0
@@ -45,15 +43,17 @@ and read a thousand pictures. A later summary still counts (guess)."""
 CLOSING_S: Seconds = 1800.0
 """The wait for partners to end their steps, download the tuned weights and read their pictures (guess)."""
 
+Then = Callable[[Any], list[Effect]]
+
 
 class HeadKeeper:
     """One member's part; see the package.
 
-    is_running: whether it has begun. It never does on a server, or in a swarm whose head is trained.
-    has_tuned: whether the strategy has ended.
+    is_running: whether it has begun. It never does on a server.
+    has_tuned: whether the inner strategy has ended.
     failure: why the last request to the trainer has failed; empty once one has succeeded.
     refused: why summaries are not in the head.
-    absent: the classes of which the head has no pictures.
+    absent: the classes of which the head has no examples.
     """
 
     def __init__(self, ctx: Context, blobs: BlobIndex) -> None:
@@ -90,7 +90,7 @@ class HeadKeeper:
 
     @property
     def examples(self) -> int:
-        """The pictures of this member that are in the head."""
+        """The examples of this member that are in the head."""
         return self._own.examples if self._own.author in self.pool.authors else 0
 
     def on_trainer_lost(self) -> None:
@@ -106,7 +106,7 @@ class HeadKeeper:
         self.pool = Pool([*others, self._own], self.refused)
 
     def on_tuned(self, offer: Offer | None, step: int) -> None:
-        """The strategy has ended, and these are its best weights."""
+        """The inner strategy has ended, and these are its best weights."""
         self.has_tuned = True
         self._busy_at = self._ctx.now
         if offer is not None and self._ctx.holds(offer.blob):
@@ -213,7 +213,7 @@ class HeadKeeper:
         if self.has_tuned and waited_s < CLOSING_S and (lacking := pool.lacking()):
             others = [peer for peer in lacking if peer != ctx.me]
             if others and all(map(self._is_here, others)):
-                return f"{short(others[0])} to read its pictures with the tuned model"
+                return f"{short(others[0])} to read its {ctx.manifest.traits.examples} with the tuned model"
         if waited_s >= PATIENCE_S:
             return ""
         if silent := [peer for peer in ctx.active_partners() if peer not in pool.entries]:
@@ -250,7 +250,8 @@ class HeadKeeper:
 
     def _summarise(self, weights: Piece | None) -> list[Effect]:
         def then(event: inputs.Summarised) -> list[Effect]:
-            return [Note("summarised", {"pictures": event.examples}), *declare(event)]
+            fields = {"examples": event.examples, "kind": self._ctx.manifest.traits.examples}
+            return [Note("summarised", fields), *declare(event)]
 
         def declare(event: inputs.Summarised) -> list[Effect]:
             tuned = self._own.tuned
@@ -260,7 +261,7 @@ class HeadKeeper:
                 tuned = tuned and Tuned(tuned.weights, tuned.rank)
                 fields = {"data": self._data, "examples": event.examples, "summary": event.summary}
                 return self._declare(**fields, verdict=None, tuned=tuned)
-            if event.summary is None:  # its pictures have gone since
+            if event.summary is None:  # its examples have gone since
                 return self._declare(examples=0, summary=None, verdict=None, tuned=None)
             return self._declare(tuned=tuned and replace(tuned, summary=event.summary))
 
@@ -335,7 +336,8 @@ class HeadKeeper:
     def outcome(self) -> str:
         """Say which model is the result, and after fine-tuning why."""
         pool = self.pool
-        solved = f"solved the head from the pictures of {plural(len(pool.authors), 'member')}"
+        examples = self._ctx.manifest.traits.examples
+        solved = f"solved the head from the {examples} of {plural(len(pool.authors), 'member')}"
         tuned = pool.tuned
         if not self.has_tuned:
             return solved

@@ -58,7 +58,7 @@ class Pool:
         return Model(blobs_of(summaries), proposal.weights)
 
     def figures(self, model: Model) -> Figures:
-        """Return what the authors have measured for a model on their held-out pictures."""
+        """Return what the authors have measured for a model on their held-out examples."""
         name = model.name
         given = {peer: verdict_in(one, model) for peer, one in self.authors.items()}
         return {

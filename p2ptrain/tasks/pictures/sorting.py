@@ -9,16 +9,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from p2ptrain.operations.frontend import warn
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.types import clean
 from p2ptrain.system import portable
+from p2ptrain.tasks.pictures.answering import Answer
 from p2ptrain.trainer.data import folders
-
-if TYPE_CHECKING:
-    from p2ptrain.tasks.pictures.answering import Answer
 
 UNSURE = "unsure"
 SURE = 0.7
@@ -51,9 +47,6 @@ class Sorter:
         self.present = 0
 
     def put(self, file: Path, answer: Answer) -> None:
-        if not answer.label:
-            warn(f"not sorted: {answer.problem}")
-            return
         is_sure = float(answer.probability) >= SURE and not answer.problem
         name = self._names[answer.label] if is_sure else self.unsure
         with writing(self._out / name):
