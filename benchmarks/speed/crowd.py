@@ -2,13 +2,12 @@
 
 import os
 
-from p2ptrain.daemon.page.summary import (
+from p2ptrain.daemon.page.showcase import (
     WITNESSES_MAX,
-    CurvePoint,
     PublicSample,
-    SummaryStore,
-    TrainingSummary,
-    sign_summary,
+    Showcase,
+    ShowcaseStore,
+    sign_showcase,
 )
 from p2ptrain.home.credit_files import CreditFiles
 from p2ptrain.home.swarms import SwarmFolder
@@ -29,11 +28,10 @@ from tests.page.helpers import HOSTILE, jpeg
 
 
 def populate(folder: SwarmFolder, members: int) -> None:
-    """Save a contact and credit for every member, and full summaries. The receipts are filler."""
+    """Save a contact and credit for every member, and full showcases. The receipts are filler."""
     issuer, now, codec = folder.admission().issuer, int(wall_clock().timestamp()), MessageCodec()
     contacts, credit = {}, CreditStore(BOOTSTRAP_BYTES_MAX)
-    summaries = SummaryStore(folder.path / "summaries", folder.membership(), lambda _: False)
-    curve = tuple(CurvePoint(now - 600 * (128 - at), 9 / (at + 3), at / 140) for at in range(128))
+    showcases = ShowcaseStore(folder.path / "summaries", folder.membership(), lambda _: False)
     images = tuple(LabelledImage(jpeg(96) + os.urandom(3000), HOSTILE[0], 0.5, "x") for _ in range(8))
     for slot in range(1, members):
         identity, name = Identity.create(), HOSTILE[slot % len(HOSTILE)][:40]
@@ -43,8 +41,8 @@ def populate(folder: SwarmFolder, members: int) -> None:
         record = CreditRecord(peer, chain, now, 1, name=name, card="gpu", trained={TOTAL: 1000 * slot})
         credit.learn(ProvenRecord(bytes(6000), record, peer, {bytes([n]): {TOTAL: tally} for n in range(3)}))
         if slot <= WITNESSES_MAX:
-            summary = TrainingSummary(chain, now, curve, sample=PublicSample(now, images=images))
-            summaries.merge([sign_summary(identity, folder.swarm, summary)], now)
+            showcase = Showcase(chain, now, sample=PublicSample(now, images=images))
+            showcases.merge([sign_showcase(identity, folder.swarm, showcase)], now)
     folder.save_contacts(contacts)
     CreditFiles(folder, identity, print).save_records(credit.records.values())
-    summaries.save()
+    showcases.save()

@@ -79,6 +79,9 @@ USUAL_STEPS = 50
 DIFFERENT_APART = 20
 """The interval if members' data differ. At 50 steps, they lose five points on skewed MNIST (measured)."""
 
+ALIKE_FROM = 0.5
+"""Two peers count equally if one has at least this share of the other's steps (guess)."""
+
 EXCHANGES_MIN = 64
 """If such members' steps are far quicker than an exchange, they wait, so that their run has this many."""
 
@@ -149,19 +152,17 @@ def apart_max(run_steps: int, exchanges_min: int = 0) -> int:
     return max(DIFFERENT_APART, run_steps // exchanges) if run_steps else USUAL_STEPS
 
 
-def ratio(own: int, theirs: int, stale_steps: float, slack: int, alike_from: float) -> float:
+def ratio(own: int, theirs: int, stale_steps: float, slack: int) -> float:
     """Return a partner's weight relative to this member's, by the steps behind both; see `Staleness`.
 
     A partner that is halfway to stale already counts little, or it would hold the swarm back. That partner
     still gives this member an equal weight, as a larger one is refused unless it lowers the loss.
     """
     young, old = sorted((own, theirs))
-    if not alike_from:
-        return 1.0
     if old - young > stale_steps:
         return STALE_RATIO if theirs > own else 1 / STALE_RATIO
     if own - theirs > stale_steps / 2:
         return 1 / RATIO_MAX
-    if old - young <= slack or young >= alike_from * old:
+    if old - young <= slack or young >= ALIKE_FROM * old:
         return 1.0
     return min(max(theirs / max(own, 1), 1 / RATIO_MAX), RATIO_MAX)

@@ -17,14 +17,17 @@ class BaseStrategy[P: StrEnum]:
     """Holds a strategy's phase and progress, and ends its run. Subclasses add `start` and `handle`.
 
     `phases` maps (phase, cause) to the next phase. Finalisation runs in the one that `RESULT_CHOSEN` leaves.
+    For `shares_weights`, see `Finalisation`.
     """
+
+    shares_weights = False
 
     def __init__(
         self, phases: Mapping[tuple[P, str], P], first: P, settle_s: Seconds, tolerance: float
     ) -> None:
         self._phases, self._phase = phases, first
         self._own = Progress()
-        self._finalisation = Finalisation(settle_s, tolerance)
+        self._finalisation = Finalisation(settle_s, tolerance, shares_weights=self.shares_weights)
 
     def memory(self) -> bytes:
         return self._own.memory()

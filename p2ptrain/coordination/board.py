@@ -59,7 +59,7 @@ class Counted(Struct, frozen=True):
 
 @dataclass
 class Board:
-    """The fields are grouped by who writes them.
+    """Each field has one owner, the only file that writes it. Those that two sides change have methods here.
 
     brief: the founder's decisions, and the difference between the node's clock and Unix time.
     meter: how much of today's traffic is left.
@@ -91,6 +91,7 @@ class Board:
     awaits_turn: the member takes no steps until members with other data have.
     gpu_fault: why the member has stopped training; usually empty.
     race: how the race for the learning rate stands, or what it chose; usually empty.
+    rate_hint: says that the learning rate seems too high; usually empty.
     """
 
     # From the node.
@@ -130,6 +131,21 @@ class Board:
     race: str = ""
     transfer: Transfer | None = None
     warnings: tuple[str, ...] = ()
+    rate_hint: str = ""
+
+    def set_catalogue(self, data: bytes) -> None:
+        self.catalogue = data
+
+    def set_owes(self, owes: bool) -> None:
+        self.owes = owes
+
+    def count(self, counted: Counted) -> None:
+        self.counted.append(counted)
+
+    def take_counted(self) -> list[Counted]:
+        taken = list(self.counted)
+        self.counted.clear()
+        return taken
 
 
 class ModelCount(StepCount):

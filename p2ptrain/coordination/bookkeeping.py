@@ -14,11 +14,11 @@ from p2ptrain.protocol.types import remember as remember
 class RequestTags:
     """Numbers the tags of trainer requests. After `advance`, replies to earlier requests no longer match."""
 
-    def __init__(self, prefix: str = "") -> None:
-        self._prefix, self.count = prefix, 0
+    def __init__(self) -> None:
+        self.count = 0
 
     def __call__(self, name: str) -> str:
-        return f"{self._prefix}{name}:{self.count}"
+        return f"{name}:{self.count}"
 
     def advance(self) -> None:
         self.count += 1

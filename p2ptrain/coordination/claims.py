@@ -5,6 +5,9 @@ import math
 BROKEN = (3.0, 1.0)
 """A loss limit as (factor, offset) of the best local loss. Weights above it are a lie (measured)."""
 
+TOLERANCE = 0.1
+"""The share by which a claimed loss may be wrong, or a round's weights worse."""
+
 
 def claim_limit(claimed: float, tolerance: float, error: float) -> float:
     """Return the highest local loss that is consistent with an honest claim.

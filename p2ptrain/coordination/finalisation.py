@@ -18,6 +18,7 @@ from p2ptrain.coordination.stragglers import awaits_stragglers
 from p2ptrain.membership.report_store import SignedReport
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Finish, Note, Publish, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot, short
 
@@ -28,6 +29,11 @@ TRIES = 4
 """Peers' results to evaluate, since some may be lies (guess)."""
 
 POLL_S = 0.5
+
+
+def node_chooses(manifest: Manifest) -> bool:
+    """Return whether `node/ending/` picks one result from those of all members."""
+    return manifest.has_comparable_losses and not manifest.is_attached
 
 
 class ModelSoup:
@@ -85,12 +91,15 @@ class Finalisation:
     Args:
         settle_s: the longest wait for stragglers.
         tolerance: see `claim_limit`.
+        shares_weights: the members have trained one model, so their results differ by a round at most. They
+            are then not tried here, if the node chooses among them anyway.
 
     Attributes:
         is_over: whether the result is final.
     """
 
-    def __init__(self, settle_s: Seconds, tolerance: float) -> None:
+    def __init__(self, settle_s: Seconds, tolerance: float, *, shares_weights: bool = False) -> None:
+        self._shares_weights = shares_weights
         self.is_over = self._is_measured = False
         self._settle_s, self._tolerance = settle_s, tolerance
         self._soup = ModelSoup(OWN)
@@ -142,13 +151,17 @@ class Finalisation:
             for signed, offer in ctx.reports.ranked(ctx.now, math.inf, ctx.me)
             if ctx.trusts(signed.sender) and offer.blob not in self._evaluated
         ]
-        if left and len(self._evaluated) < TRIES:
+        is_left_to_node = self._shares_weights and node_chooses(ctx.manifest)
+        if left and len(self._evaluated) < TRIES and not is_left_to_node:
             signed, offer = left[0]
             self._evaluated[offer.blob] = None
             taste = partial(self._soup.taste, f"taste:{len(self._evaluated)}", offer.blob)
             decide = partial(self._on_checked, ctx, signed, offer)
             return self._check.begin(ctx, signed.sender, offer, taste, decide)
         soup, adopt = self._soup, Adopt("final", self._soup.ref)
+        if is_left_to_node:
+            self.is_over = True
+            return [adopt, Finish("all steps done")]
         if not soup.others:
             if ctx.expects_others():  # they may show this reason too
                 soup.why = f"the result of {short(ctx.me)} is the best"

@@ -37,14 +37,12 @@ class BlockConfig(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """The settings of every strategy that trains in blocks of layers.
 
     examples: validation examples for comparing weights (guess).
-    tolerance: the share by which a round's weights may be worse, or a claimed loss wrong.
     ask_again_s: an unanswered request is repeated after this time (guess).
     report_s, settle_s: as in `gossip` and `restart`.
     """
 
     weighs_layers: ClassVar[bool] = True
     examples: PositiveInt = 256
-    tolerance: NonNegative = 0.10
     ask_again_s: Positive = 1.0
     report_s: Positive = 2.0
     settle_s: NonNegative = 20.0

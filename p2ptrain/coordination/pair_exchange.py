@@ -1,7 +1,6 @@
 """Schedules and carries out the exchange of two snapshots, despite lost messages and failing partners."""
 
 import math
-from collections.abc import Callable
 from enum import Enum, auto
 from statistics import median
 from typing import Annotated
@@ -11,7 +10,7 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.averaging_rule import LATE_FRAGMENTS
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
-from p2ptrain.coordination.contract import Context, Event, fetch_s
+from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
 from p2ptrain.coordination.outcomes import Outcome
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
@@ -88,8 +87,7 @@ class Meeting(Struct):
 
     number, turn: as counted by the initiator.
     age, their_age: the steps behind each snapshot.
-    mass: the push-sum mass that the initiator sends.
-    mine: the published local snapshot, if this node `publishes` one.
+    mine: the published local snapshot.
     fetched, failures: whether the partner's snapshot was requested, and how often that failed.
     until: the timeout starts only then, because a transfer or the local trainer is busy.
     share: the partner's share in the mixture.
@@ -105,8 +103,6 @@ class Meeting(Struct):
     begun: Seconds
     age: int = 0
     their_age: int = 0
-    mass: float = 0.0
-    publishes: bool = True
     mine: BlobId | None = None
     mine_bytes: int = 0
     theirs: Offer | None = None
@@ -125,15 +121,15 @@ class Meeting(Struct):
 
     @property
     def is_prepared(self) -> bool:
-        """Whether the local snapshot is published or not needed."""
-        return self.mine is not None or not self.publishes
+        """Whether the local snapshot is published."""
+        return self.mine is not None
 
     def suspend_timeout(self) -> None:
         """Both snapshots are here, so the rest does not depend on the partner."""
         self.until = math.inf
 
 
-def announce_swap(meeting: Meeting) -> list[Effect]:
+def _announce(meeting: Meeting) -> list[Effect]:
     """Announce the local snapshot in a request or a reply."""
     if meeting.mine is None:
         return []
@@ -150,7 +146,7 @@ def requested(now: Seconds, sender: PeerId, swap: Swap) -> Meeting:
 
 def receipt(meeting: Meeting, outcome: Outcome) -> list[Effect]:
     """Tell the partner of a swap what became of its snapshot, if there was one to download."""
-    if meeting.theirs is None or not meeting.publishes:
+    if meeting.theirs is None:
         return []
     return [Send(meeting.partner, Receipt(meeting.theirs.blob, outcome.value))]
 
@@ -172,25 +168,12 @@ class Exchange:
 
     Args:
         ask_again_s, timeout_s: see `Config`. A partner whose snapshot is downloading is not silent.
-        announce: announces the local snapshot once it is published.
-        prefix: separates the tags and timers of several instances.
     """
 
-    def __init__(
-        self,
-        ask_again_s: Seconds,
-        timeout_s: Seconds,
-        announce: Callable[[Meeting], list[Effect]],
-        prefix: str = "",
-    ) -> None:
+    def __init__(self, ask_again_s: Seconds, timeout_s: Seconds) -> None:
         self.meeting: Meeting | None = None
-        self._ask_again_s, self._timeout_s, self._announce, self._prefix = (
-            ask_again_s,
-            timeout_s,
-            announce,
-            prefix,
-        )
-        self.tag = RequestTags(prefix)
+        self._ask_again_s, self._timeout_s = ask_again_s, timeout_s
+        self.tag = RequestTags()
         self._durations: list[Seconds] = []
         self._deferred: tuple[PeerId, Swap] | None = None
 
@@ -207,8 +190,8 @@ class Exchange:
         self.meeting = meeting
         self._forget_deferred(meeting.partner)
         self.tag.advance()
-        meeting.until = math.inf if meeting.publishes else meeting.begun
-        return [SetTimer(f"{self._prefix}exchange", self._ask_again_s)]
+        meeting.until = math.inf
+        return [SetTimer("exchange", self._ask_again_s)]
 
     def classify(self, me: PeerId, request: Meeting) -> RequestKind:
         """Classify a request. Both peers may have asked at once, and either request may be lost.
@@ -285,11 +268,9 @@ class Exchange:
             case Published() if event.tag == self.tag("swap") and meeting.mine is None:
                 meeting.mine, meeting.mine_bytes = event.blob, event.size_bytes
                 late_s = min(PUBLISH_FACTOR * (ctx.now - meeting.begun), TIMEOUT_FACTOR * self._timeout_s)
-                if meeting.is_initiator and meeting.mass:  # a push is acknowledged only after the download
-                    late_s = max(late_s, self._transfer_timeout_s(fetch_s(event.size_bytes)))
                 meeting.until = ctx.now + late_s
                 return self.show(ctx)
-            case TimerFired(key=key) if key == f"{self._prefix}exchange":
+            case TimerFired(key="exchange"):
                 return self._on_timer(ctx, meeting)
             case FetchFailed(blob=blob) if meeting.theirs is not None and meeting.theirs.blob == blob:
                 return self._on_fetch_failed(ctx, meeting)
@@ -304,7 +285,7 @@ class Exchange:
         """Announce the local snapshot, if it is ready, and download the partner's."""
         if self.meeting is None or not self.meeting.is_prepared:
             return []
-        return [*self._announce(self.meeting), *self._fetch(ctx)]
+        return [*_announce(self.meeting), *self._fetch(ctx)]
 
     def is_complete(self, blob: BlobId) -> bool:
         """Return whether this blob completes the pair of snapshots."""
@@ -358,4 +339,4 @@ class Exchange:
             ctx.pacing.outcomes.on_failed("the partners do not answer")
             return ExchangeFailure("timed out")
         again = self.show(ctx) if meeting.is_initiator and meeting.theirs is None else []
-        return [*again, SetTimer(f"{self._prefix}exchange", min(left_s, self._ask_again_s))]
+        return [*again, SetTimer("exchange", min(left_s, self._ask_again_s))]

@@ -7,7 +7,6 @@ of averaging reach the exact mean. Otherwise i meets members[(2^(turn mod L) - i
 
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
-from random import Random
 
 from p2ptrain.membership import report_gossip
 from p2ptrain.protocol.types import PeerId
@@ -95,52 +94,3 @@ class PairSchedule:
         self.now = turn
         self._failures = 0
         self._met = {met: None for met in self._met if met >= turn}
-
-
-class OneWaySchedule(PairSchedule):
-    """A schedule for one-way messages: in each turn every member sends to one peer and receives from one.
-
-    No member is left out. Swarms of 5 and 12 end half as far apart as with pairs, and swarms of 8 and 16
-    equally far (measured).
-    """
-
-    def is_free(self, members: Sequence[PeerId], me: PeerId) -> bool:
-        return False
-
-    def partner(
-        self, members: Sequence[PeerId], me: PeerId, usable: Callable[[PeerId], bool], patience: int
-    ) -> PeerId | None:
-        return report_gossip.expo(members, me, self.now + self._failures, usable)
-
-
-class RandomSchedule(PairSchedule):
-    """Uniformly random partners, as a baseline. An incoming exchange counts as a turn."""
-
-    def __init__(self, rng: Random) -> None:
-        super().__init__()
-        self._rng = rng
-        self._ahead = 0
-
-    def begin(self, turn: int, due: int) -> None:
-        super().begin(turn, max(0, due - self._ahead))
-        self._ahead = 0
-
-    def forget(self) -> None:
-        self._ahead = 0
-
-    def meet(self, members: Sequence[PeerId], me: PeerId, peer: PeerId, turn: int) -> None:
-        if self.due > 0:
-            self.due -= 1
-        else:
-            self._ahead += 1
-
-    def is_free(self, members: Sequence[PeerId], me: PeerId) -> bool:
-        return False
-
-    def reaches(self, turn: int) -> bool:
-        return False
-
-    def partner(
-        self, members: Sequence[PeerId], me: PeerId, usable: Callable[[PeerId], bool], patience: int
-    ) -> PeerId | None:
-        return report_gossip.uniform(members, me, self._rng, usable)

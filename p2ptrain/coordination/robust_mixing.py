@@ -83,10 +83,6 @@ class RobustMixing(Struct):
         remember(self.effects, peer, effect, PEERS_MAX)
         return effect <= WORSE_MAX
 
-    def welcomes(self, peer: str) -> bool:
-        """Return whether the peer's record is acceptable or empty."""
-        return self.effects.get(peer, 0.0) <= WORSE_MAX
-
     def knows(self, peer: str) -> bool:
         return peer in self.effects
 

@@ -13,6 +13,17 @@ from p2ptrain.trainer import file_tasks
 FIRST_PROTOCOL = 1
 """Stands for all releases up to 0.6.0, which state no number."""
 
+DROPPED_SETTINGS = {
+    "allreduce": "patience_s ring_max tolerance wait_s worse",
+    "gossip": "alike_from consensus mix_examples mode partners",
+    "layerwise": "deadline_s patience_s replicas tolerance wait_s",
+    "parameter_server": "staleness tolerance",
+    "pipeline": "tolerance",
+    "polytope": "newest silence tolerance worse_than",
+    "restart": "claim_examples fresh_s margin tolerance",
+}
+"""Releases up to 0.7.0 had these settings. None of them gave the weights another meaning."""
+
 UPDATE = "another version of p2ptrain made it; update"
 
 
@@ -26,7 +37,13 @@ def read_manifest(data: bytes) -> Manifest:
     if manifest.protocol > PROTOCOL:
         raise ManifestError("the swarm's manifest cannot be read", UPDATE)
     manifest.check()
-    return manifest if "traits" in fields else _with_traits(manifest)
+    return manifest if "traits" in fields else _with_traits(_without_dropped(manifest))
+
+
+def _without_dropped(manifest: Manifest) -> Manifest:
+    dropped = DROPPED_SETTINGS.get(manifest.strategy, "").split()
+    kept = {name: one for name, one in manifest.strategy_config.items() if name not in dropped}
+    return replace(manifest, strategy_config=kept)
 
 
 def _with_traits(manifest: Manifest) -> Manifest:

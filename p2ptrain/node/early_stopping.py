@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.claims import TOLERANCE, claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.different_data.meeting import RETURN_S
 from p2ptrain.coordination.download_queue import OfferBackoff
@@ -29,8 +29,6 @@ TAG = "node:target"
 MARK = b"\xc1stopping"
 """Prefixes checkpoint memory that includes the stopping state. Neither msgpack nor UTF-8 starts with 0xc1."""
 
-TOLERANCE = 0.1
-"""The fraction by which a peer's weights may miss the target here, since validation data differs."""
 
 IMPROVEMENT = 0.002
 """The smallest relative decrease in the loss that counts as an improvement (guess)."""
@@ -90,7 +88,6 @@ class EarlyStopping:
             manifest.steps or manifest.is_attached or getattr(settings, "rounds", 0)
         )
         self._has_whole_offers = not manifest.by_columns and tested_on(settings) is Split.TEST
-        self._tolerance: float = getattr(settings, "tolerance", TOLERANCE)
         self._record = StoppingState((manifest.steps or -manifest.swarm_steps, manifest.target_loss))
         self._last_report: Report | None = None
         self._check = OfferCheck()
@@ -284,10 +281,10 @@ class EarlyStopping:
 
     def _is_at_target(self, event: Evaluated) -> bool:
         assert self._target is not None
-        return event.losses[0] <= self._target + self._tolerance * abs(self._target)
+        return event.losses[0] <= self._target + TOLERANCE * abs(self._target)
 
     def _is_true(self, offer: Offer, event: Evaluated) -> bool:
-        return event.losses[0] <= claim_limit(offer.loss, self._tolerance, event.errors[0])
+        return event.losses[0] <= claim_limit(offer.loss, TOLERANCE, event.errors[0])
 
     def _reject(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated) -> list[Effect]:
         self._backoff.on_lie(offer.blob)

@@ -170,7 +170,7 @@ class Node(StrategyRunner):
 
     def warnings(self) -> tuple[str, ...]:
         """Describe what keeps this node and the others from training one model."""
-        rate = () if self._setup.manifest.has_history else self.context.board.warnings
+        rate = filter(None, [self.context.board.rate_hint])
         return (*rate, *self._exchange_warnings(), *self._ending.warnings(), *self._outer.warnings())
 
     def _exchange_warnings(self) -> tuple[str, ...]:
@@ -517,7 +517,7 @@ class Node(StrategyRunner):
         return []
 
     def _on_recalled(self, event: inputs.Recalled) -> list[Effect]:
-        self.context.board.catalogue = event.register
+        self.context.board.set_catalogue(event.register)
         self.context.result = Result.decode(event.result)
         return []
 
@@ -564,7 +564,8 @@ class Node(StrategyRunner):
                 *self._checkpoint(),
             ]
         self._departure = None
-        self._hands_over = context.board.is_leaving = context.board.owes = False
+        self._hands_over = context.board.is_leaving = False
+        context.board.set_owes(False)
         if isinstance(event, inputs.Paused):
             context.paused = self.state is State.PAUSED
             return [*effects, *self._repeat_report()]

@@ -10,14 +10,13 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.averaging_rule import UNLIKE
 from p2ptrain.coordination.budget import DAY_S
-from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.claims import TOLERANCE, claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.gauges import Gauges
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.pacing import SPEED_WINDOW_S
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.node.early_stopping import TOLERANCE
 from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, Note, OptimizerState, SetTimer
 from p2ptrain.protocol.inputs import Assigned, Evaluated, LearnFailed, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest

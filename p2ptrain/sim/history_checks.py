@@ -109,7 +109,7 @@ class HistoryChecks:
 
     def _check_may_train(self, host: Host, engine: Engine) -> None:
         following = engine.following
-        if following.state is State.RESTING and following.member.health is Health.PROBATION:
+        if following.state is State.RESTING and following.member.health.state is Health.PROBATION:
             return
         if following.state in (State.OPENING, State.SEEKING, State.RESTING):
             self._fail(host, f"trains while it is {following.state.name.lower()}")

@@ -25,10 +25,11 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, finite_or_inf, remember
+from p2ptrain.coordination.claims import TOLERANCE
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import FailureDetector
 from p2ptrain.coordination.offer_check import OfferCheck
-from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
+from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt
 from p2ptrain.membership import report_gossip
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
@@ -57,6 +58,12 @@ SEEN_MAX = 256
 """Recent chains that a node recognises (guess)."""
 
 COUNT_MAX = 1000
+
+NEWEST = 0.5
+"""With `line`, the latest weights have at least this share in the mean."""
+
+SILENCE = 3.0
+"""A peer starts a chain after seeing none for this many typical intervals."""
 
 
 class LineSearch(StrEnum):
@@ -119,32 +126,24 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     ladder: the line search: `line` for a common start, `simplex` if each peer starts elsewhere.
     round_steps: optimiser steps between two chain visits.
     hops: the length of a chain; 0 means the number of members, at most 16, or 4 with `simplex`.
-    worse_than: try a move if this share of the chain's peers has a lower loss. The default is 0 for `line`,
-        0.5 for `simplex`, and 1 in a swarm with a target loss.
-    newest: the minimum share of the latest weights in the mean; default 0.5 (`line`) or 0.
     examples: validation examples for comparing points.
     broken: a chain ends if its mean's loss exceeds this multiple of the local loss, plus one.
     gain: a move must lower the loss by this much, and by half a standard error of the difference.
     held: the most chains queued at a peer; older ones are dropped.
-    silence: a peer starts a chain after seeing none for this many typical intervals.
     lr_spread: peers draw their learning rate factor from exp(U(-lr_spread, lr_spread)).
-    report_s, settle_s, tolerance: as in `gossip` and `restart`.
+    report_s, settle_s: as in `gossip` and `restart`.
     """
 
     ladder: LineSearch = LineSearch.LINE
     round_steps: PositiveInt = 50
     hops: Annotated[int, Meta(ge=0, le=1000)] = 0
-    worse_than: Share | None = None
-    newest: Share | None = None
     examples: PositiveInt = 128
     broken: Positive = 3.0
     gain: Positive = 1e-4
     held: Annotated[int, Meta(ge=1, le=16)] = 2
-    silence: Positive = 3.0
     lr_spread: Annotated[float, Meta(ge=0.0, le=10.0)] = 0.0
     report_s: Positive = 2.0
     settle_s: NonNegative = 20.0
-    tolerance: NonNegative = 0.10
 
 
 class Met(Struct, frozen=True, array_like=True):
@@ -217,10 +216,10 @@ class Strategy(BaseStrategy[Phase]):
     """One peer of the polytope."""
 
     def __init__(self, config: Config) -> None:
-        super().__init__(PHASES, Phase.RUN, config.settle_s, config.tolerance)
+        super().__init__(PHASES, Phase.RUN, config.settle_s, TOLERANCE)
         simplex = config.ladder is LineSearch.SIMPLEX
         self._config = config
-        self._newest = (0.0 if simplex else 0.5) if config.newest is None else config.newest
+        self._newest = 0.0 if simplex else NEWEST
         self._held: list[Visit] = []
         self._visit: Visit | None = None
         self._tag, self._check = RequestTags(), OfferCheck()
@@ -288,7 +287,7 @@ class Strategy(BaseStrategy[Phase]):
         self._may_visit = True
         effects = self._own.evaluate_if_due(ctx, self._config.report_s)
         effects += self._visit_next(ctx)
-        if self._detector.is_silent(ctx.now, self._config.silence, round_s) and self._own.step:
+        if self._detector.is_silent(ctx.now, SILENCE, round_s) and self._own.step:
             effects += self._begin_chain(ctx)
         return [*effects, self._own.train(ctx, ctx.pacing.round_steps(ctx, self._config.round_steps))]
 
@@ -354,9 +353,10 @@ class Strategy(BaseStrategy[Phase]):
         return [*self._move(visit), *self._extend(visit)]
 
     def _worse_than(self, ctx: Context) -> float:
-        """With a target loss only the best member counts, and a mean that is better now can slow it."""
-        if self._config.worse_than is not None:
-            return self._config.worse_than
+        """Return the share of a chain's peers that must have a lower loss before a move is tried.
+
+        With a target loss only the best member counts, and a mean that is better now can slow it.
+        """
         if ctx.manifest.target_loss is not None:
             return 1.0
         return 0.5 if self._config.ladder is LineSearch.SIMPLEX else 0.0

@@ -25,7 +25,7 @@ from msgspec import Meta, Struct
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import RequestTags
-from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.claims import TOLERANCE, claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
@@ -43,6 +43,15 @@ POINT, OTHER = Slot(Ref("point")), Slot(Ref("other"))
 """Slots for assembling a new starting point."""
 
 Offers = list[tuple[SignedReport, Offer]]
+
+MARGIN = 0.02
+"""How much better a peer must be, as a share of the local loss."""
+
+FRESH_S = 45.0
+"""Older reports are ignored in comparisons."""
+
+CLAIM_EXAMPLES = 500
+"""The validation examples on which a peer's claimed loss is checked."""
 
 
 class CompareWhen(StrEnum):
@@ -73,11 +82,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     again: `fresh`, from a new random point; `shrunken`, from the local weights shrunk towards a random point
         (shrink and perturb, Ash 2020); `perturbed`, from one of the best, with noise.
     noise: the size of the random part in `shrunken` and `perturbed`, where a new random point is 1 (guess).
-    margin: how much better a peer must be, as a share of the local loss.
-    fresh_s: older reports are ignored in comparisons.
     lr_spread: peers draw their learning rate factor from exp(U(-lr_spread, lr_spread)); it is adopted too.
-    claim_examples: validation examples for checking a peer's claimed loss.
-    tolerance: a claim may be wrong by this share plus three standard errors.
     settle_s: the longest that a finished peer waits for the others (guess).
     """
 
@@ -88,11 +93,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     explore: Share = 0.5
     again: RestartFrom = RestartFrom.FRESH
     noise: Share = 0.3
-    margin: Share = 0.02
-    fresh_s: Positive = 45.0
     lr_spread: Annotated[float, Meta(ge=0.0, le=10.0)] = 0.0
-    claim_examples: PositiveInt = 500
-    tolerance: NonNegative = 0.10
     settle_s: NonNegative = 20.0
 
     @property
@@ -125,7 +126,7 @@ class Strategy(BaseStrategy[Phase]):
     """One peer's search."""
 
     def __init__(self, config: Config) -> None:
-        super().__init__(PHASES, Phase.RUN, config.settle_s, config.tolerance)
+        super().__init__(PHASES, Phase.RUN, config.settle_s, TOLERANCE)
         self._config = config
         self._point = 0  # counts restarts, so that older evaluations are ignored
         self._began_step = -1
@@ -235,7 +236,7 @@ class Strategy(BaseStrategy[Phase]):
         if self._check.is_busy or not math.isfinite(self._own.loss):
             return []
         others = self._others(ctx) if self._is_loser(ctx) else []
-        if not others or others[0][1].loss >= self._own.loss - self._config.margin * abs(self._own.loss):
+        if not others or others[0][1].loss >= self._own.loss - MARGIN * abs(self._own.loss):
             return []
         if ctx.manifest.steps and self._own.step < self._config.explore * ctx.manifest.steps:
             return self._start_again(ctx, others)
@@ -259,7 +260,7 @@ class Strategy(BaseStrategy[Phase]):
         ]
 
     def _is_loser(self, ctx: Context) -> bool:
-        own, oldest, me = self._own.loss, ctx.now - self._config.fresh_s, ctx.me
+        own, oldest, me = self._own.loss, ctx.now - FRESH_S, ctx.me
         losses = [
             entry.report.message.loss
             for entry in ctx.reports.entries()
@@ -272,7 +273,7 @@ class Strategy(BaseStrategy[Phase]):
         """Return the credible offers of other peers, best first."""
         return [
             (signed, offer)
-            for signed, offer in ctx.reports.ranked(ctx.now, self._config.fresh_s, ctx.me)
+            for signed, offer in ctx.reports.ranked(ctx.now, FRESH_S, ctx.me)
             if ctx.trusts(signed.sender) and self._backoff.may_try(offer.blob, ctx.now)
         ]
 
@@ -280,7 +281,7 @@ class Strategy(BaseStrategy[Phase]):
         """Download a random offer of the best quarter: with liars around, the best claim is always a lie."""
         signed, offer = ctx.rng.choice(offers[: max(1, len(offers) // 4)])
         self._tag.advance()
-        evaluate = Evaluate(self._tag("claim"), (OWN, offer.blob), examples_max=self._config.claim_examples)
+        evaluate = Evaluate(self._tag("claim"), (OWN, offer.blob), examples_max=CLAIM_EXAMPLES)
         decide = partial(self._on_checked, ctx, Claim(signed, offer, noise))
         return self._check.begin(ctx, signed.sender, offer, evaluate, decide)
 
@@ -291,12 +292,12 @@ class Strategy(BaseStrategy[Phase]):
             self._backoff.on_lost(claim.offer.blob, ctx.now)
             return []
         own, measured = event.losses[0], event.losses[1]
-        if not measured <= claim_limit(claim.offer.loss, self._config.tolerance, event.errors[1]):
+        if not measured <= claim_limit(claim.offer.loss, TOLERANCE, event.errors[1]):
             charged = ctx.refute(claim.signed.sender, claim.offer, measured)
             if not charged:
                 self._backoff.on_lie(claim.offer.blob)  # if charged, the store ranks it by its true loss
             return charged
-        if math.isfinite(own) and measured >= own - self._config.margin * abs(own):
+        if math.isfinite(own) and measured >= own - MARGIN * abs(own):
             return []
         return self._adopt(ctx, claim, measured)
 

@@ -122,7 +122,9 @@ def test_no_planted_detail_reaches_a_friend_a_server_or_the_public(
     for home in (founder, friend):
         home.until(lambda it: it.node.test_loss is not None and it.bytes_received > 10_000, "no end", 240)
 
-    until(lambda: json.loads(fetch(server.page_port, "/page.json")[1])["progress"]["curve"], "no progress")
+    until(
+        lambda: json.loads(fetch(server.page_port, "/page.json")[1])["progress"]["parameters"], "no progress"
+    )
     pages = [fetch(server.page_port, one)[1] for one in ("/", "/page.json", "/swarms.json")]
     (out := tmp_path / "out").mkdir()
     until(lambda: not founder.call("report", "-o", out / "report.html").code, "there is no report")

@@ -42,7 +42,7 @@ from p2ptrain.strategies.diloco.state import catalogue
 from p2ptrain.strategies.federated.protocol import Columns, Forwarding, Known, Task, Update
 from p2ptrain.strategies.gossip.race.team import Entry as RaceEntry
 from p2ptrain.strategies.gossip.race.team import Standing
-from p2ptrain.strategies.gossip.strategy import Answer, Busy, Give, Receipt, Swap, Took
+from p2ptrain.strategies.gossip.strategy import Answer, Busy, Receipt, Swap
 from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
 from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers, ShardBlob, Silent
 from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round
@@ -206,8 +206,6 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "gossip-busy": Busy(17),
         "gossip-swap-age": Swap(17, BLOB, 407_080, 12, 600),
         "gossip-answer-age": Answer(17, BLOB, 407_080, 600),
-        "gossip-give": Give(17, BLOB, 407_080, 0.5, 12, 600),
-        "gossip-took": Took(17, 0.25),
         "gossip-receipt": Receipt(BLOB, 1),
         "gossip-standing": Standing(
             (2,), (RaceEntry((2,), Offer(BLOB, 4096, 0.5), -1.75), RaceEntry((2, 3)))

@@ -4,10 +4,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.migrations.manifest import FIRST_PROTOCOL, read_manifest
+from p2ptrain.migrations.manifest import DROPPED_SETTINGS, FIRST_PROTOCOL, read_manifest
+from p2ptrain.node.strategies import node_setup
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.version import PROTOCOL
+from tests.helpers import peer
 
 OWN_FILES = {"name": "friends", "task": "table", "format": 2, "task_config": {"schema": "blob:none"}}
 
@@ -62,3 +64,11 @@ def test_a_manifest_without_traits_gets_those_of_its_settings(task, settings, su
     stored = {"name": "old", "task": task, "task_config": {"schema": "blob:none", **settings}, "protocol": 2}
     assert read(**stored).summaries == summaries
     assert read(**stored, traits={}).summaries == ""
+
+
+@pytest.mark.parametrize("strategy", DROPPED_SETTINGS)
+def test_a_swarm_with_settings_that_are_gone_trains_on(strategy):
+    kept = {"settle_s": 3.0}
+    config = dict.fromkeys(DROPPED_SETTINGS[strategy].split(), 1) | kept
+    manifest = read(name="old", task="digits", strategy=strategy, strategy_config=config, protocol=2)
+    assert node_setup(manifest, peer(1)).manifest.strategy_config == kept

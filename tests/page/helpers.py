@@ -15,10 +15,11 @@ import pytest
 from PIL import Image
 
 from p2ptrain.control.overview import Overview, SwarmScore
+from p2ptrain.control.run import Account, RunPoint
 from p2ptrain.daemon.page.content import PageFacts, render, security_headers
 from p2ptrain.daemon.page.link import LinkFacts
 from p2ptrain.daemon.page.server import PageServer, WebSite
-from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, PublicSample
+from p2ptrain.daemon.page.showcase import AgreedProgress, PublicSample
 from p2ptrain.daemon.page.swarm_page import NOT_FOUND
 from p2ptrain.home.swarms import free_port
 from p2ptrain.membership.credit.table import CreditRow, CreditTable
@@ -48,14 +49,15 @@ def jpeg(side: int = 8) -> bytes:
 def facts_with(text: str, *, image: bytes | None = None, **others: Any) -> PageFacts:
     """Return a page with this text wherever a member or the founder chooses the words."""
     sample = PublicSample(60, text, () if image is None else (LabelledImage(image, text, 0.5, f"{text}."),))
-    curve = CurvePoint(0, 2.0, 0.1), CurvePoint(60, 1.0, 0.7)
+    curve = RunPoint(0, 1, 0, 2.0, 0.1), RunPoint(60, 1, 500, 1.0, 0.7)
     score = SwarmScore(time=60, loss=1.0, accuracy=0.7)
     others = {"id": ID, "link": LinkFacts(swarm=ID, has_commands=True), **others}
+    others.setdefault("account", Account(curve=curve))
     return PageFacts(
         overview=Overview(subject=text, data=text, state="training", score=score, caveats=(text,)),
         costs=(("time", text),),
         credit=CreditTable("2026-W01", (CreditRow("a" * 52, "a" * 52, text, text),)),
-        progress=AgreedProgress(curve, 1000, 2.5, sample=sample, devices=(text,)),
+        progress=AgreedProgress(1000, 2.5, sample=sample, devices=(text,)),
         **dict.fromkeys(("name", "task", "strategy", "about", "licence", "founder"), text),
         **others,
     )

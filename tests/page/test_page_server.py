@@ -12,9 +12,9 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.control.run import Account, RunPoint
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.content import PageFacts, render
-from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint
 from p2ptrain.membership.credit.table import CreditRow, Figures
 from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
 
@@ -60,15 +60,15 @@ def test_only_small_jpegs_are_shown() -> None:
 def test_any_valid_curve_can_be_drawn() -> None:
     rng, losses = Random(1), (0.0, 5e-324, 1e-9, 1.0, 1 + 1e-15, -1e30, 1e30)
     for _ in range(60):
-        curve = tuple(CurvePoint(at, rng.choice(losses), rng.choice((None, 0.0, 1.0))) for at in range(2))
-        is_repeat = replace(curve[1], time=0) == curve[0]
-        assert ("<polyline" in html(replace(PLAIN, progress=AgreedProgress(curve)))) != is_repeat
+        curve = tuple(
+            RunPoint(at, 1, at, rng.choice(losses), rng.choice((None, 0.0, 1.0))) for at in range(2)
+        )
+        charts = 1 + all(one.accuracy is not None for one in curve)
+        assert html(replace(PLAIN, account=Account(curve=curve))).count("<polyline") == charts
 
 
-def test_a_repeated_loss_draws_no_plateau_and_looks_old() -> None:
-    held = (CurvePoint(at, 1.0, 0.7) for at in range(120, 7200, 60))
-    stalled = replace(PLAIN.progress, curve=(*PLAIN.progress.curve, *held))
-    fresh, old = html(replace(PLAIN, time=70)), html(replace(PLAIN, progress=stalled, time=3 * 3600 + 60))
+def test_a_loss_that_stays_draws_no_plateau_and_looks_old() -> None:
+    fresh, old = html(replace(PLAIN, time=70)), html(replace(PLAIN, time=3 * 3600 + 60))
     assert re.findall("<svg.*?</figure>", old, re.DOTALL) == re.findall("<svg.*?</figure>", fresh, re.DOTALL)
     assert (fresh.count('class="old"'), old.count('class="old"')) == (0, 3)
     assert (fresh.count(" ago"), old.count("3 h ago")) == (0, 2)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.daemon.page import summary
+from p2ptrain.daemon.page import showcase
 from p2ptrain.home.config import PageSettings
 from p2ptrain.protocol.manifest import Manifest
 from tests.whole import computers, seal
@@ -25,7 +25,7 @@ async def curve_of(computer: Computer) -> list[Any]:
     writer.write(b"GET /page.json HTTP/1.0\r\n\r\n")
     body = (await reader.read()).partition(b"\r\n\r\n")[2]
     writer.close()
-    return json.loads(body)["progress"]["curve"]
+    return json.loads(body)["account"]["curve"]
 
 
 async def scenario(world: World) -> None:
@@ -48,20 +48,15 @@ async def scenario(world: World) -> None:
     third.start()
     start_with_page(fourth)
     await asyncio.sleep(150)
-    for _ in range(16):  # the newest summaries may be on their way
-        pages = [await first.do(curve_of(one)) for one in (third, fourth)]
-        if pages[0] == pages[1]:
-            break
-        await asyncio.sleep(6)
-    assert pages[0] == pages[1]
-    assert pages[1][0][0] <= early[0][0]
-    assert pages[1][-1][0] > early[-1][0] + 120
+    for page in [await first.do(curve_of(one)) for one in (third, fourth)]:
+        assert page[0]["time"] <= early[0]["time"]
+        assert page[-1]["time"] > early[-1]["time"] + 120
     await third.stop()
     await fourth.stop()
 
 
-def test_pages_agree_and_outlast_their_witnesses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(summary, "verify", seal._verify)
+def test_late_pages_have_the_curve_from_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(showcase, "verify", seal._verify)
     monkeypatch.setattr(computers, "STEP_S", (1.0, 1.0))
     with simulated(World(1, 4, tmp_path)) as world:
         world.loop.run_until_complete(scenario(world))

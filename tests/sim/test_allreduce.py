@@ -81,8 +81,9 @@ def test_one_step_a_round_is_synchronous_training() -> None:
     assert max(steps) - min(counts) <= 1
 
 
-def test_large_swarms_form_several_changing_rings() -> None:
-    watched = Watched(described(9, ring_max=4))
+def test_large_swarms_form_several_changing_rings(monkeypatch) -> None:
+    monkeypatch.setattr("p2ptrain.strategies.allreduce.coordinator.RING_MEMBERS", 4)
+    watched = Watched(described(9))
     watched.swarm.world.run(30.0)
     groups = watched.groups()
     assert {len(group) for group in groups} == {3}

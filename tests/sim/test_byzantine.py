@@ -24,7 +24,7 @@ ATTACKS = [
 """`crude` has one liar of each kind in `CRUDE`, and `mixed` one each of `flip`, `claim` and `nan`."""
 
 SETTINGS: dict[str, dict[str, object]] = {
-    "gossip": {"exchange_steps": 10, "mix_examples": 256},
+    "gossip": {"exchange_steps": 10},
     "restart": {"explore": 0.0, "compare_s": 5.0, "lr_spread": 1.0},
 }
 POINT = 0.01

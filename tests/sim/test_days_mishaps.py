@@ -328,7 +328,9 @@ def test_a_run_ends_while_its_only_member_is_on_probation(harm):
     assert run.world.run_until(lambda: view(host).swarm_step > 6e9 / 32_768 + 330, 3600)
     raise_loss(host, 0.032)
     host.learner.harm = harm
-    assert run.world.run_until(lambda: engine_of(host).member.health is Health.PROBATION, run.world.now + 60)
+    assert run.world.run_until(
+        lambda: engine_of(host).member.health.state is Health.PROBATION, run.world.now + 60
+    )
     run.world.run(run.world.now + 120)
     host.learner.harm = 0.0
     assert run.world.run_until(lambda: count(host, "finished"), run.world.now + (1200 if harm else 600))
@@ -359,7 +361,7 @@ def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart
     assert (count(host, "trial_failed") >= 2, count(host, "gpu_passed")) == (True, 0)
     assert "keep spoiling good weights" in host.node.warnings()[0]
     run.until(1.15)
-    assert (count(host, "gpu_passed"), engine_of(host).member.fault) == (1, "")
+    assert (count(host, "gpu_passed"), engine_of(host).member.health.fault) == (1, "")
     assert host.peer in engine_of(run.server).record.members
     assert books.count(run.model, run.tainted & ~before_the_stop) == count(run.server, "rolled_back") == 0
 

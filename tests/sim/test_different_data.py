@@ -57,7 +57,6 @@ def test_with_their_own_objective_they_end_apart(fields):
 @pytest.mark.parametrize(
     ("strategy", "settings"),
     [
-        ("gossip", {"mode": "push_sum"}),
         ("gossip", {"exchange_steps": 20}),
         ("gossip", {"fragments": 2}),
         ("gossip", {"outer": 0.3, "b": 0.7, "g": 0.7}),

@@ -5,13 +5,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Publish, Send
-from p2ptrain.protocol.inputs import Evaluated, Fetched, PeerDown, Published, TimerFired, Trained
+from p2ptrain.protocol.inputs import Evaluated, Fetched, Published, Trained
 from p2ptrain.protocol.types import OWN
-from p2ptrain.strategies.gossip.push_sum import RESULT_NUMBERS
-from p2ptrain.strategies.gossip.strategy import MESSAGES, Answer, Busy, Give, Swap, Took
-from tests.helpers import READY, Author, Table, blob, offer, only, peer
+from p2ptrain.strategies.gossip.strategy import MESSAGES, Answer, Busy, Swap
+from tests.helpers import READY, Author, Table, blob, offer, only
 
 ANNA, BERT = 2, 3
 STEPS = 2000
@@ -145,103 +143,3 @@ def test_a_fragment_is_never_adopted_as_complete_weights() -> None:
         node.feed(anna.sends(Answer(1, blob(2), 64, 50)), Fetched(blob(2), anna.peer))
         kinds.append([one.tag for one in only(Evaluate, node.feed(measured("mix:1", 0.6, 9.0)))])
     assert kinds == [["join"], []]
-
-
-# -- push-sum --------------------------------------------------------------------------------------
-
-
-def given(node: Table, give: Give, mixed: float = 0.5) -> list[Effect]:
-    """Deliver a push from Anna and the evaluation of its mixture."""
-    anna = Anna()
-    assert only(Fetch, node.feed(anna.sends(give)))
-    node.feed(Fetched(give.blob, anna.peer))
-    return node.feed(measured("taking-mix:1", 0.6, mixed))
-
-
-def test_a_push_is_mixed_by_mass_and_acknowledged() -> None:
-    then = given(table(mode="push_sum"), Give(4, blob(2), 64, 0.5))
-    (move,) = only(Combine, then)
-    assert share_of(move) == pytest.approx(1 / 3)
-    assert said(then, Took) == [Took(4, pytest.approx(0.5))]
-
-
-def test_a_repeated_push_is_taken_once() -> None:
-    """Its acknowledgement was lost."""
-    node = table(mode="push_sum")
-    (took,) = said(given(node, Give(4, blob(2), 64, 0.5)), Took)
-    again = node.feed(Anna().sends(Give(4, blob(2), 64, 0.5)))
-    assert said(again, Took) == [took]
-    assert only(Fetch, again) == []
-    assert only(Fetch, node.feed(Anna().sends(Give(4, blob(3), 64, 0.5)))), "Anna restarted"
-
-
-def test_a_harmful_push_is_declined() -> None:
-    then = given(table(mode="push_sum"), Give(4, blob(2), 64, 0.5), mixed=9.0)
-    assert only(Combine, then) == []
-    assert said(then, Took) == [Took(4, 0.0)]
-
-
-def test_a_push_repeats_until_acknowledged() -> None:
-    node = table(mode="push_sum")
-    asked = node.feed(Trained(50, 1, 0.5, 1.0), Published("swap:1", blob(1), 64))
-    (give,) = said(asked, Give)
-    assert (give.mass, give.blob, give.age) == (0.5, blob(1), 50)
-    assert only(Fetch, asked) == []
-    assert said(node.feed(TimerFired("strategy:exchange"), at=1.0), Give) == [give]
-    node.feed(Anna().sends(Took(1, 0.5)))
-    assert said(node.feed(TimerFired("strategy:exchange"), at=2.0), Give) == []
-    next_round = node.feed(Trained(100, 1, 0.5, 1.0), Published("swap:2", blob(4), 64))
-    assert [one.mass for one in said(next_round, Give)] == [0.25]
-
-
-def test_declined_mass_goes_to_the_next_push() -> None:
-    node = table(mode="push_sum")
-    node.feed(Trained(50, 1, 0.5, 1.0), Published("swap:1", blob(1), 64), Anna().sends(Busy(1)))
-    next_round = node.feed(Trained(100, 1, 0.5, 1.0), Published("swap:2", blob(4), 64))
-    assert [one.mass for one in said(next_round, Give)] == [0.5]
-
-
-def done() -> Table:
-    node = Table(strategy="gossip", others=[ANNA], steps=50, config={"mode": "push_sum"})
-    node.feed(KNOWN, PeerDown(peer(ANNA), "gone"))
-    node.feed(Trained(50, 1, 0.5, 1.0), measured("own", 0.5), Published("keep", blob(1), 64))
-    node.feed(TimerFired("strategy:turn"), measured("own", 0.5), Published("keep", blob(1), 64))
-    node.settle(0.5)
-    assert node.node.state is State.FINISHED
-    return node
-
-
-def test_a_finished_node_declines_and_offers_its_result() -> None:
-    said_then = only(Send, done().feed(Anna().sends(Give(4, blob(2), 64, 0.5))))
-    assert [send.message for send in said_then] == [
-        Took(4, 0.0),
-        Give(RESULT_NUMBERS + 4, blob(1), 64, 0.5, age=50, final=True),
-    ]
-
-
-def test_finished_nodes_do_not_push_back_and_forth() -> None:
-    then = done().feed(Anna().sends(Give(4, blob(2), 64, 0.5, final=True)))
-    assert [send.message for send in only(Send, then)] == [Took(4, 0.0)]
-
-
-@pytest.mark.parametrize("mode", ["swap", "push_sum"])
-def test_messages_of_the_other_mode_are_ignored(mode: str) -> None:
-    node, anna = table(mode=mode), Anna()
-    node.feed(Trained(50, 1, 0.5, 1.0), Published("swap:1", blob(1), 64))
-    words = [Give(1, blob(2), 64, 0.5), Took(1, 0.5)] if mode == "swap" else [Swap(1, blob(2), 64)]
-    words += [] if mode == "swap" else [Answer(1, blob(2), 64)]
-    assert [node.feed(anna.sends(word)) for word in words] == [[]] * len(words)
-
-
-def test_a_rejected_peer_gets_no_mass() -> None:
-    """Otherwise liars, whose own pushes are rejected, would collect all the mass."""
-    node = table(others=(ANNA, BERT), mode="push_sum")
-    given(node, Give(4, blob(2), 64, 0.5), mixed=9.0)
-    receivers = []
-    for turn in range(4):
-        asked = node.feed(
-            Trained(50 * (turn + 1), 1, 0.5, 1.0), Published(f"swap:{turn + 1}", blob(10 + turn), 64)
-        )
-        receivers += [send.to for send in only(Send, asked) if isinstance(send.message, Give)]
-        node.feed(Anna(BERT).sends(Busy(turn + 1)))
-    assert set(receivers) == {peer(BERT)}

@@ -7,7 +7,7 @@ from types import SimpleNamespace as Fake
 
 import pytest
 
-from p2ptrain.coordination.pair_exchange import Exchange, Meeting, RequestKind, announce_swap
+from p2ptrain.coordination.pair_exchange import Exchange, Meeting, RequestKind
 from p2ptrain.protocol.effects import Publish, Train
 from p2ptrain.protocol.manifest import AUTO, Manifest, Plan
 from p2ptrain.sim.faults import Faults
@@ -110,7 +110,7 @@ def test_whole_weights_follow_one_refused_fragment_in_youth_and_three_later(monk
 
 def accepted_rises(task, is_young, is_fragment):
     def accepts(rise):
-        verdict = Verdict(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200, 0.5), 1, 1))
+        verdict = Verdict(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200), 1, 1))
         manifest = Manifest(name="own", task="text", task_config=task)
         ctx = Fake(manifest=manifest, partners=lambda: [2, 3], pacing=Fake(gauges=Fake(step_s=0.1)))
         meeting = Meeting(peer(2), 1, 5, True, 0.0, is_fragment=is_fragment)
@@ -128,7 +128,7 @@ def test_only_a_young_members_fragments_may_cost_five_percent(is_young, is_fragm
 @pytest.mark.parametrize(("me", "turn"), list(product((1, 3), (4, 5, 6))))
 @pytest.mark.parametrize(("asks_fragment", "kind"), [(True, RequestKind.NEW), (False, RequestKind.KNOWN)])
 def test_of_two_crossing_requests_that_for_whole_weights_wins(me, turn, asks_fragment, kind):
-    exchange = Exchange(1.0, 10.0, announce_swap)
+    exchange = Exchange(1.0, 10.0)
     exchange.begin(mine := Meeting(peer(2), 1, 5, True, 0.0, is_fragment=asks_fragment))
     theirs = Meeting(peer(2), 1, turn, False, 0.0, is_fragment=not asks_fragment)
     assert exchange.classify(peer(me), theirs) is kind

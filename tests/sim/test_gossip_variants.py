@@ -6,7 +6,6 @@ from statistics import fmean
 from typing import Any
 
 import pytest
-from msgspec.msgpack import decode
 from msgspec.structs import replace
 
 from p2ptrain.coordination.pair_exchange import Swap
@@ -22,7 +21,6 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, alone_score, toy_learner
 from p2ptrain.sim.toy import SIZE
-from p2ptrain.strategies.gossip.strategy import Memory, Strategy
 from tests.helpers import first_of
 from tests.sim.watched import Watched
 from tests.strategy_helpers import vector
@@ -30,17 +28,14 @@ from tests.strategy_helpers import vector
 Config = dict[str, Any]
 
 VARIANTS: dict[str, Config] = {
-    "random": {"partners": "random"},
     "momentum": {"outer": 0.5, "b": 0.7, "g": 0.7},
     "pieces": {"fragments": 4},
     "momentum, in pieces": {"fragments": 3, "outer": 0.3, "b": 0.7, "g": 0.5},
-    "push-sum": {"mode": "push_sum"},
-    "push-sum, random": {"mode": "push_sum", "partners": "random"},
 }
 every_variant = pytest.mark.parametrize("config", VARIANTS.values(), ids=VARIANTS)
 
-WIDEST = ("momentum, in pieces", "push-sum, random")
-"""Between them they have every setting."""
+WIDEST = ("momentum, in pieces",)
+"""It has every setting."""
 
 CHECKED = (
     "1, 2, 3 and 5",
@@ -127,9 +122,6 @@ def watch(them: SimSwarm, look: Callable[[Host, float], None]) -> None:
     ("config", "words"),
     [
         ({"outer": 0.9}, "diverges in pairs"),
-        ({"mode": "push_sum", "fragments": 2}, "`fragments`"),
-        ({"mode": "push_sum", "outer": 0.3}, "`outer`"),
-        ({"partners": "anybody"}, "anybody"),
         ({"g": 0.0}, "a number above 0"),
     ],
 )
@@ -169,45 +161,10 @@ def met(them: SimSwarm) -> list[int]:
     return [len(found) for found in partners]
 
 
-def test_random_pairing_meets_more_peers(accept_all: None) -> None:
-    scheduled, at_random = (
-        swarm(8, steps=400, consensus=0),
-        swarm(8, steps=400, consensus=0, partners="random"),
-    )
-    assert scheduled.finish()
-    assert at_random.finish()
-    assert set(met(scheduled)) == {3}
-    assert min(met(at_random)) >= 4
-
-
-# -- push-sum --------------------------------------------------------------------------------------
-
-
-def push_sum(run: Scenario) -> tuple[SimSwarm, float]:
-    """Finish a run, and return it with the total mass that its strategies would save."""
-    built: list[Strategy] = []
-
-    def build(config: Any) -> Strategy:
-        built.append(Strategy(config))
-        return built[-1]
-
-    them = SimSwarm(run, rules=replace(load("gossip"), build=build))
+def test_each_of_eight_peers_has_three_partners(accept_all: None) -> None:
+    them = swarm(8, steps=400)
     assert them.finish()
-    assert len(built) == run.peers
-    return them, sum(decode(one.memory(), type=Memory).mass for one in built)
-
-
-def test_push_sum_conserves_mass_and_converges(accept_all: None) -> None:
-    them, mass = push_sum(described(8, mode="push_sum"))
-    assert mass == pytest.approx(8.0, abs=1e-6)
-    assert together(them) < 0.25 * alone(8)
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_lost_duplicated_and_late_messages_lose_no_mass(seed: int) -> None:
-    profile = Faults(latency_s=0.2, loss=0.3, duplicate=0.2, reorder=0.3)
-    _, mass = push_sum(replace(described(8, profile, mode="push_sum"), seed=seed))
-    assert mass >= 8.0 - 1e-6
+    assert set(met(them)) == {3}
 
 
 # -- peers that are not alike ----------------------------------------------------------------------

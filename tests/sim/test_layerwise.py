@@ -128,11 +128,12 @@ def test_local_losses_are_faster_than_full_training() -> None:
     assert trained < 0.8 * min(whole.world.now, STEPS * STEP_S)
 
 
-def test_rotation_shows_all_data_to_all_layers() -> None:
+def test_rotation_shows_all_data_to_all_layers(monkeypatch) -> None:
     """Each peer has one layer and its own bias."""
+    monkeypatch.setattr("p2ptrain.strategies.layerwise.rounds.REPLICAS", 1)
 
     def loss(turns: int) -> float:
-        swarms = [swarm(4, seed, turns=turns, replicas=1) for seed in SEEDS]
+        swarms = [swarm(4, seed, turns=turns) for seed in SEEDS]
         assert all(them.finish() for them in swarms)
         return fmean(them.loss() for them in swarms)
 

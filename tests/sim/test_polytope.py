@@ -57,9 +57,10 @@ def test_a_move_lowers_the_loss(ladder: str) -> None:
     assert all(move["loss"] < move["before"] for move in made)
 
 
-def test_the_mean_is_the_exact_mean_of_all_weights_in_it() -> None:
+def test_the_mean_is_the_exact_mean_of_all_weights_in_it(monkeypatch) -> None:
     """The n-th weights w move the mean by (w - mean) / n."""
-    them = swarm(newest=0.0)
+    monkeypatch.setattr("p2ptrain.strategies.polytope.NEWEST", 0.0)
+    them = swarm()
     means: dict[tuple[bytes, int, int], Chain] = {}
     looked_at = 0
 
@@ -188,9 +189,11 @@ def test_chains_survive_any_death(every: int) -> None:
 
 
 @pytest.mark.parametrize("target", [None, 1e-9], ids=["without a target", "with one"])
-def test_with_a_target_only_the_worst_of_a_chain_moves(target: float | None) -> None:
-    def count(**settings: float) -> int:
-        config = {"round_steps": 25, **settings}
+def test_with_a_target_only_the_worst_of_a_chain_moves(target: float | None, monkeypatch) -> None:
+    def count(worse_than: float | None = None) -> int:
+        if worse_than is not None:
+            monkeypatch.setattr("p2ptrain.strategies.polytope.Strategy._worse_than", lambda *_: worse_than)
+        config = {"round_steps": 25}
         manifest = Manifest(
             name="t", task="toy", strategy="polytope", steps=400, strategy_config=config, target_loss=target
         )
@@ -198,6 +201,6 @@ def test_with_a_target_only_the_worst_of_a_chain_moves(target: float | None) -> 
         assert them.finish()
         return sum(len(moves(host)) for host in them.hosts)
 
-    worst_only, anybody = count(worse_than=1.0), count(worse_than=0.0)
+    usual, worst_only, anybody = count(), count(worse_than=1.0), count(worse_than=0.0)
     assert worst_only < anybody
-    assert count() == (anybody if target is None else worst_only)
+    assert usual == (anybody if target is None else worst_only)

@@ -45,9 +45,8 @@ def notes(them: SimSwarm, event: str) -> list[Note]:
     return [note for host in them.hosts for _, note in host.notes if note.event == event]
 
 
-@pytest.mark.parametrize("mode", ["swap", "push_sum"])
-def test_gossip_waits_for_slow_downloads(mode: str) -> None:
-    them = swarm("gossip", mode=mode)
+def test_gossip_waits_for_slow_downloads() -> None:
+    them = swarm("gossip")
     assert len(notes(them, "averaged")) >= 30
 
 

@@ -5,6 +5,7 @@ import pkgutil
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from dataclasses import fields
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -157,3 +158,52 @@ def test_the_core_names_neither_tables_nor_pictures() -> None:
 )
 def test_such_a_name_is_noticed(line: str) -> None:
     assert task_names_in(line, settings_of_optional_tasks())
+
+
+CHANGING = ("append", "clear", "extend", "pop", "popleft", "remove", "setdefault", "update")
+
+
+def written_fields(source: str, owner: str) -> set[str]:
+    """Return the attributes that code assigns or changes in place, of any value whose name ends so."""
+    found = set()
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(ctx=ast.Store() | ast.Del()):
+                target = node
+            case ast.Subscript(value=target, ctx=ast.Store() | ast.Del()):
+                pass
+            case ast.Call(func=ast.Attribute(value=target, attr=method)) if method in CHANGING:
+                pass
+            case ast.Call(func=ast.Name("remember"), args=[target, *_]):
+                pass
+            case _:
+                continue
+        if isinstance(target, ast.Attribute) and ast.unparse(target.value).endswith(owner):
+            found.add(target.attr)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("owner", "home"),
+    [
+        ("board", "coordination/board.py"),
+        ("member", "strategies/diloco/state/member.py"),
+        ("member.sent", "strategies/diloco/state/sent_work.py"),
+        ("member.rounds", "strategies/diloco/state/round_stats.py"),
+        ("member.health", "strategies/diloco/state/health.py"),
+    ],
+)
+def test_each_field_of_shared_state_has_one_writer(owner: str, home: str) -> None:
+    writers = defaultdict(list)
+    for file in source_files():
+        text, is_home = (REPOSITORY / file).read_text("utf-8"), file == Path("p2ptrain", home)
+        if is_home or f"{owner}." in text:
+            for field in written_fields(text, "self" if is_home else owner):
+                writers[field].append(file.name)
+    assert writers
+    assert {field: files for field, files in writers.items() if files[1:]} == {}
+
+
+def test_every_kind_of_write_is_noticed() -> None:
+    source = "member.a = 1; self._member.b[0] += 1; member.c.append(1); remember(member.d, 1); x = member.e"
+    assert written_fields(source, "member") == {"a", "b", "c", "d"}

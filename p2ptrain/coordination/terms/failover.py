@@ -5,7 +5,7 @@ from collections.abc import Container
 from functools import partial
 
 from p2ptrain.coordination.bookkeeping import describe_claim, offer_of
-from p2ptrain.coordination.claims import BROKEN, is_acceptable, is_within
+from p2ptrain.coordination.claims import BROKEN, TOLERANCE, is_acceptable, is_within
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
 from p2ptrain.coordination.layer_blocks import BlockConfig
@@ -114,7 +114,7 @@ class Failover:
         if not math.isfinite(claimed):
             if not is_within(loss, event.losses[0], BROKEN):
                 return self._next(ctx)
-        elif not is_acceptable(loss, error, claimed, known, self._config.tolerance):
+        elif not is_acceptable(loss, error, claimed, known, TOLERANCE):
             return [*ctx.blame(author, describe_claim(claimed, loss), loss), *self._next(ctx)]
         self.found = RoundWeights(newest.number, offer_of(newest.offer, loss))
         return []

@@ -2,7 +2,6 @@
 
 import base64
 import hashlib
-import math
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache
@@ -14,9 +13,10 @@ from markupsafe import Markup, escape
 from msgspec import Struct
 
 from p2ptrain.control.api import Account, Overview, Progress
+from p2ptrain.control.run import RunPoint
 from p2ptrain.daemon.page.link import LinkFacts
 from p2ptrain.daemon.page.server import WebResource
-from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
+from p2ptrain.daemon.page.showcase import AgreedProgress
 from p2ptrain.display import curve_svg, formatting, invites, overview, progress, svg
 from p2ptrain.display.formatting import rounded
 from p2ptrain.display.milestones import sentence_of
@@ -136,9 +136,8 @@ def render(facts: PageFacts) -> tuple[dict[str, WebResource], tuple[bytes, ...]]
     """Return the replies by path, and the stream's events. Links are relative, to work behind a proxy."""
     template, values, view = _template(), msgspec.structs.asdict(facts), facts.overview
     has_ended = view.state == "ended"
-    values["curve"] = measurements(
-        [one for one in facts.progress.curve if one.time <= (view.ended or math.inf)]
-    )
+    of_stage = (one for one in facts.account.curve if one.stage == facts.account.stage)
+    values["accuracies"] = [one for one in of_stage if one.accuracy is not None]
     values["title"] = f"{'Finished: ' * has_ended}{_text(facts.name)} · a p2ptrain swarm"
     values |= {"has_ended": has_ended, "gives_model": has_ended and view.model != "none"}
     values["takes_files"] = values["gives_model"] and facts.has_own_data and facts.needs_files
@@ -227,7 +226,9 @@ def _template() -> jinja2.Template:
         "basis": _basis,
         "run_chart": curve_svg.draw,
     }
-    return environment.from_string(_static("page.html"), {"style": _style(), "chart": _chart, **words})
+    return environment.from_string(
+        _static("page.html"), {"style": _style(), "accuracy_chart": _accuracy_chart, **words}
+    )
 
 
 def _text(text: str) -> str:
@@ -269,26 +270,12 @@ def _image_url(jpeg: bytes) -> str:
     return ""
 
 
-def _chart(curve: Sequence[CurvePoint], metric: str, is_labelled: bool) -> Markup:
-    """Draw `loss` or `accuracy`. A spike is cut off, because it would flatten the rest of the curve."""
-    known = [(one.time - curve[0].time, getattr(one, metric)) for one in curve]
+def _accuracy_chart(curve: Sequence[RunPoint], is_labelled: bool) -> Markup:
+    known = [(one.time - curve[0].time, one.accuracy or 0.0) for one in curve]
     # Rounded, since an axis cannot be divided between values that are almost equal.
-    points = [(at, float(f"{round(value, 9):.5g}")) for at, value in known if value is not None]
-    values = [value for _, value in known if value is not None]
-    first, last = values[0], values[-1]  # rounded twice, a label would differ from the score above it
-    limit = (3 * abs(first) or 1.0) if metric == "loss" else math.inf
-    points = [(at, min(value, limit)) for at, value in points]
-    write, y, style = (
-        (formatting.number, svg.PLAIN, "b") if metric == "loss" else (formatting.percent, svg.SHARE, "a")
-    )
-    title = f"Validation {metric} went from {write(first)} to {write(last)}"
+    points = [(at, float(f"{round(value, 9):.5g}")) for at, value in known]
+    first, last = (formatting.percent(known[at][1]) for at in (0, -1))
     x = svg.choose_scale(svg.TIMES, points[-1][0], "since the start")
-    return svg.draw(
-        svg.Chart(
-            title,
-            [svg.ChartCurve(points, style, write(last) if is_labelled else "")],
-            x,
-            y,
-            shows_warmup=True,
-        )
-    )
+    line = svg.ChartCurve(points, "a", last if is_labelled else "")
+    title = f"Validation accuracy went from {first} to {last}"
+    return svg.draw(svg.Chart(title, [line], x, svg.SHARE, shows_warmup=True))

@@ -1,9 +1,9 @@
 """The swarm's public web page.
 
-A few members sign a `summary` of the training. This module spreads the summaries between neighbours, turns
+A few members sign a `showcase` of the training. This module spreads the showcases between neighbours, turns
 their consensus into the page's `content` and runs the `server`.
 
-POST /summaries    a `SummaryExchange` -> another, with what the sender lacks; 404 if there is no page
+POST /showcases    a `HeldShowcases` -> another, with what the sender lacks; 404 if there is no page
 """
 
 import asyncio
@@ -15,7 +15,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlsplit
 
-import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -24,15 +23,15 @@ from p2ptrain.control.api import Account, Overview
 from p2ptrain.daemon.page.health import Health
 from p2ptrain.daemon.page.link import link_facts
 from p2ptrain.daemon.page.server import VISITORS_MIN, PageServer, WebResource, WebSite, room_for_visitors
-from p2ptrain.daemon.page.summary import (
+from p2ptrain.daemon.page.showcase import (
     DIGEST_BYTES,
-    SUMMARY_BYTES_MAX,
+    SHOWCASE_BYTES_MAX,
     WITNESSES_MAX,
     AgreedProgress,
-    SummaryStore,
+    ShowcaseStore,
     agree,
 )
-from p2ptrain.daemon.page.summary_writer import SummaryWriter
+from p2ptrain.daemon.page.showcase_writer import ShowcaseWriter
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.display.invites import secure
@@ -44,17 +43,14 @@ from p2ptrain.net.admission.invite_link import encode_entry_points, valid_pages
 from p2ptrain.net.admission.state_gossip import GossipTransport
 from p2ptrain.net.admission.swarm_list import own_list
 from p2ptrain.net.admission.swarm_state import Profile
-from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.reach.client import ask, read_message, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.planning import overview
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.caveats import sentences_of
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError, UnreachableError
-from p2ptrain.protocol.messages import decode
-from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.scorecard import TOO_GOOD
 from p2ptrain.protocol.types import PeerId, Seconds, peer_text, short
 from p2ptrain.strategies.diloco.messages import MEMBERS_MAX
@@ -64,12 +60,6 @@ from p2ptrain.system.installation import extras_for, source_url
 if TYPE_CHECKING:
     from p2ptrain.daemon.page.content import PageFacts
 
-SUMMARIES_PATH = "/summaries"
-EXCHANGE_BYTES_MAX = WITNESSES_MAX * SUMMARY_BYTES_MAX + limits.KIB
-
-REQUESTS_PER_S, REQUESTS_BURST = 0.5, 8
-"""An honest neighbour sends at most two requests every five seconds."""
-
 AGAIN_S: Seconds = 600.0
 """A neighbour is asked this often even if nothing has changed here (guess)."""
 
@@ -78,7 +68,7 @@ PUBLISHED_FILE = "published"
 """Marks a swarm that has had a profile. If it has none now, its founder has unpublished it."""
 
 TICK_S: Seconds = 5.0
-"""A node starts at most one exchange of summaries in this time."""
+"""A node starts at most one exchange of showcases in this time."""
 
 ROWS_MAX = 50
 """More members would make the page long and slow. Every member still has a badge."""
@@ -89,36 +79,41 @@ UNPUBLISHED = WebResource(b"The swarm is no longer public.\n", "text/plain", 410
 Digests = tuple[Annotated[bytes, Meta(max_length=DIGEST_BYTES)], ...]
 
 
-class SummaryExchange(Struct, frozen=True, array_like=True):
-    """The summaries that the sender holds, and those that the receiver lacks. Fields may only be appended."""
+class HeldShowcases(Struct, frozen=True, array_like=True):
+    """The showcases that the sender holds, and those that the receiver lacks. Fields may only be appended."""
 
     held: Annotated[Digests, Meta(max_length=WITNESSES_MAX)]
-    summaries: Annotated[tuple[bytes, ...], Meta(max_length=WITNESSES_MAX)] = ()
+    showcases: Annotated[tuple[bytes, ...], Meta(max_length=WITNESSES_MAX)] = ()
     shows_page: bool = False
 
 
-class SummaryGossip:
-    """Exchanges summaries if the swarm has a profile, or if this node or a neighbour shows the page.
+SHOWCASES = Endpoint(
+    "/showcases", HeldShowcases, HeldShowcases, WITNESSES_MAX * SHOWCASE_BYTES_MAX + limits.KIB, 0.5, 8
+)
+"""An honest neighbour sends at most two requests every five seconds."""
+
+
+class ShowcaseGossip:
+    """Exchanges showcases if the swarm has a profile, or if this node or a neighbour shows the page.
 
     Attributes:
         shows_page: whether this node shows the page.
         has_exchanged: whether a neighbour has told this node what it missed.
     """
 
-    def __init__(self, store: SummaryStore, has_profile: Callable[[], bool]) -> None:
+    def __init__(self, store: ShowcaseStore, has_profile: Callable[[], bool]) -> None:
         self.shows_page = self.has_exchanged = False
         self._store = store
         self._has_profile = has_profile
         self._wanted_until = -math.inf
         self._told: dict[PeerId, tuple[Seconds, Digests]] = {}
-        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_BURST, limits.PEERS_MAX)
 
     @property
     def is_active(self) -> bool:
         return self.shows_page or self._has_profile() or loop_time() < self._wanted_until
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(SUMMARIES_PATH, self._serve)]
+        return [SHOWCASES.route(self._answer)]
 
     def greet(self, peer: PeerId) -> None:
         """Put a newly connected peer first in line."""
@@ -138,58 +133,56 @@ class SummaryGossip:
                 self.has_exchanged = True
                 mine = self._message(theirs.held)
                 self._told[peer] = now, mine.held
-                if mine.summaries:
+                if mine.showcases:
                     await self._ask(transport, peer, mine)
 
     async def _ask(
-        self, transport: GossipTransport, peer: PeerId, mine: SummaryExchange
-    ) -> SummaryExchange | None:
-        data = msgspec.msgpack.encode(mine)
-        reply = await ask(transport, "POST", peer, SUMMARIES_PATH, data=data, bytes_max=EXCHANGE_BYTES_MAX)
-        return self._merge(decode(reply.body, SummaryExchange)) if reply.status == 200 else None
+        self, transport: GossipTransport, peer: PeerId, mine: HeldShowcases
+    ) -> HeldShowcases | None:
+        theirs = await SHOWCASES.ask(transport, peer, mine)
+        return theirs and self._merge(theirs)
 
-    async def _serve(self, request: web.Request) -> web.Response:
-        throttle(self._rates, request)
-        theirs = self._merge(await read_message(request, SummaryExchange, EXCHANGE_BYTES_MAX))
+    def _answer(self, peer: PeerId, theirs: HeldShowcases) -> HeldShowcases | None:
+        self._merge(theirs)
         if not self.is_active:
-            raise web.HTTPNotFound
+            return None
         mine = self._message(theirs.held)
-        if self.has_exchanged and peer_of(request) in self._told:
-            self._told[peer_of(request)] = loop_time(), mine.held
+        if self.has_exchanged and peer in self._told:
+            self._told[peer] = loop_time(), mine.held
         elif not self.has_exchanged:
-            self.greet(peer_of(request))
-        return reply_with(mine)
+            self.greet(peer)
+        return mine
 
-    def _merge(self, theirs: SummaryExchange) -> SummaryExchange:
+    def _merge(self, theirs: HeldShowcases) -> HeldShowcases:
         if theirs.shows_page:
             self._wanted_until = loop_time() + 3 * AGAIN_S
         if self.is_active:
-            self._store.merge(theirs.summaries, wall_clock().timestamp())
+            self._store.merge(theirs.showcases, wall_clock().timestamp())
         return theirs
 
     def _digests(self) -> Digests:
         return tuple(one.digest for one in self._store.held)
 
-    def _message(self, theirs: Digests) -> SummaryExchange:
+    def _message(self, theirs: Digests) -> HeldShowcases:
         lacking = tuple(one.raw for one in self._store.held if one.digest not in theirs)
-        return SummaryExchange(self._digests(), lacking, self.shows_page)
+        return HeldShowcases(self._digests(), lacking, self.shows_page)
 
 
 class SwarmPage:
-    """Keeps and spreads the summaries, and serves the page on request. Build it before listening."""
+    """Keeps and spreads the showcases, and serves the page on request. Build it before listening."""
 
     def __init__(self, parts: Components, identity: Identity) -> None:
         folder, network = parts.folder, parts.network
         self._parts, self._identity, self._network = parts, identity, network
         self._manifest = folder.manifest()
-        self._store = SummaryStore(
+        self._store = ShowcaseStore(
             folder.path / FILE,
             network.membership,
             lambda one: network.manager.revocations.removes(one),
             folder.stage(),
         )
-        self._gossip = SummaryGossip(self._store, lambda: network.manager.state.profile is not None)
-        self._writer = SummaryWriter(parts, identity, self._store)
+        self._gossip = ShowcaseGossip(self._store, lambda: network.manager.state.profile is not None)
+        self._writer = ShowcaseWriter(parts, identity, self._store)
         self._marker = folder.path / PUBLISHED_FILE
         self._was_published = self._marker.exists()
         self._health = Health(parts)
@@ -223,7 +216,7 @@ class SwarmPage:
         return self._preview_url
 
     async def run(self) -> None:
-        """Keep the summaries up to date until cancelled."""
+        """Keep the showcases up to date until cancelled."""
         while True:
             await asyncio.sleep(TICK_S)
             self._note_profile()
@@ -265,7 +258,7 @@ class SwarmPage:
         rules = manager.state.succession
         founder = (one.name for one in credit.rows if rules and one.peer == peer_text(PeerId(rules.founder)))
         progress = self._progress(profile, view)
-        senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
+        senders = (one.author.peer for one in self._store.held if one.showcase.sample is progress.sample)
         seen = overview.seen("a nickname", has_page=True, is_open=bool(link.invite))
         members = len(parts.driver.node.members)
         return content.PageFacts(
@@ -328,12 +321,12 @@ class SwarmPage:
         return WebSite(lambda path: replies.get(path) or self._badge(path), events, headers, hosts)
 
     def _progress(self, profile: Profile, view: Overview) -> AgreedProgress:
-        summaries = [one.summary for one in self._store.held]
+        showcases = [one.showcase for one in self._store.held]
         if self._writer.latest and not self._gossip.has_exchanged:  # this node trains alone
-            summaries = [self._writer.latest]
+            showcases = [self._writer.latest]
         has_ended, training = view.state == "ended", view.training
-        progress = replace(agree(summaries, wall_clock().timestamp()), is_finished=has_ended)
-        # A witness may claim any speedup, and summaries outlive their authors.
+        progress = agree(showcases, wall_clock().timestamp(), self._writer.age_s())
+        # A witness may claim any speedup, and showcases outlive their authors.
         if self._manifest.has_own_data or (training < 2 and not has_ended):
             progress = replace(progress, speedup=None)
         elif progress.speedup and not has_ended:

@@ -1,10 +1,10 @@
 """Saves credit and carries it between members. A member that replies with 404 is not a witness.
 
-POST /credit/notice     whether the receiver's work was taken in -> nil
+POST /credit/notice     whether the receiver's work was taken in -> true
 POST /credit/receipt    the sender's record -> `ReceiptReply`
 POST /credit/changes    the last `StoreChanges`, without versions -> the next
 POST /credit/records    authors -> their records
-POST /credit/work       nil -> `ModelWork`
+GET  /credit/work       -> `ModelWork`
 """
 
 import asyncio
@@ -12,9 +12,8 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
-from typing import Any
+from types import NoneType
 
-import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -41,18 +40,15 @@ from p2ptrain.membership.credit.records import (
 )
 from p2ptrain.membership.credit.table import CreditRow, CreditTable, OwnCredit
 from p2ptrain.migrations.manifest import read_manifest
-from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.client import ask, read_body, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
-from p2ptrain.protocol.messages import decode
-from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
+from p2ptrain.protocol.rate_limit import TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 
-PATH = "/credit/"
 TICK_S: Seconds = 1.0
 CLOSE_S: Seconds = 2.0
 REFRESH_S: Seconds = 8.0
@@ -72,6 +68,18 @@ SAVED_BYTES_PER_S = 20_000
 """Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
 
 FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
+
+
+def _endpoint[Q, A](name: str, question: type[Q], answer: type[A]) -> Endpoint[Q, A]:
+    bytes_max = max((BATCH + 1) * RECORD_BYTES_MAX, model_work.BYTES_MAX)
+    return Endpoint(f"/credit/{name}", question, answer, bytes_max, 2.0, 32, RECORD_BYTES_MAX)
+
+
+NOTICE = _endpoint("notice", bool, bool)
+RECEIPT = _endpoint("receipt", bytes, ReceiptReply)
+CHANGES = _endpoint("changes", StoreChanges, StoreChanges)
+RECORDS = _endpoint("records", list[PeerId], list[bytes])
+WORK = _endpoint("work", NoneType, ModelWork)
 
 
 def card_class(devices: Sequence[DeviceView]) -> str:
@@ -115,24 +123,13 @@ class CreditService:
         self._saved_work = self._work.place
         self._refresh()
         self._background = Background()
-        self._requests = Buckets(2.0, 32, limits.PEERS_MAX)
         self._uploads = TokenBucket(0.1 if trains else 2 * BATCH, 16 * BATCH)
         self._cursors: dict[PeerId, StoreChanges] = {}
         self._published_at, self._sent_bytes = -math.inf, 0
         self._saved_at, self._saved_cursor = loop_time(), self._store.cursor
         self._table, self._table_until = CreditTable(""), -math.inf
         driver.observers.append(self._collector.observe)
-        network.transport.add_routes(
-            [
-                self._route(
-                    "notice", bool, lambda peer, it: self._collector.on_notice(loop_time(), peer, it)
-                ),
-                self._route("receipt", bytes, self._serve_receipt),
-                self._route("changes", StoreChanges, lambda _, last: self._store.changes(last)),
-                self._route("records", list[PeerId], self._serve_records),
-                self._route("work", object, lambda *_: self._work),
-            ]
-        )
+        network.transport.add_routes(self._routes())
 
     # -- views ---------------------------------------------------------------------------------------
 
@@ -215,8 +212,7 @@ class CreditService:
     def _count_work(self) -> None:
         board, meter = self._node.context.board, self._collector.meter
         workers: set[PeerId] = set()
-        while board.counted:
-            counted = board.counted.popleft()
+        for counted in board.take_counted():
             examples = {peer: round(one * meter.example_worth) for peer, one in counted.examples.items()}
             self._work.add(Place(self._stage, board.rollbacks, counted.work), examples, _unix_s())
             workers |= examples.keys()
@@ -246,17 +242,14 @@ class CreditService:
 
     # -- requests ------------------------------------------------------------------------------------
 
-    async def _ask[T](self, peer: PeerId, name: str, value: object, kind: type[T]) -> T:
-        data = msgspec.msgpack.encode(value)
-        bytes_max = max((BATCH + 1) * RECORD_BYTES_MAX, model_work.BYTES_MAX)
-        reply = await ask(self._network.transport, "POST", peer, PATH + name, data=data, bytes_max=bytes_max)
-        if reply.status != 200:
-            raise UnreachableError(f"status {reply.status}")
-        return decode(reply.body, kind)
+    async def _ask[Q, A](self, peer: PeerId, endpoint: Endpoint[Q, A], question: Q) -> A:
+        if (answer := await endpoint.ask(self._network.transport, peer, question)) is None:
+            raise UnreachableError("it is no witness")
+        return answer
 
     async def _notify(self, peer: PeerId, is_taken_in: bool) -> None:
         with suppress(*FAILURES):
-            await self._ask(peer, "notice", is_taken_in, object)
+            await self._ask(peer, NOTICE, is_taken_in)
 
     async def _collect(self, *, is_full: bool) -> None:
         collector = self._collector
@@ -277,7 +270,7 @@ class CreditService:
         """Show this node's record to a peer, and return whether the peer stored it."""
         with suppress(*FAILURES):
             for _ in range(2):
-                reply = await self._ask(peer, "receipt", self._collector.sign().raw, ReceiptReply)
+                reply = await self._ask(peer, RECEIPT, self._collector.sign().raw)
                 self._collector.on_reply(peer, reply)
                 if not reply.newer:
                     return True
@@ -314,13 +307,13 @@ class CreditService:
     async def _pull(self, peer: PeerId) -> None:
         context = self._node.context
         if context.manifest.has_history and peer in context.board.brief.trusted:
-            theirs = await self._ask(peer, "work", None, ModelWork)
+            theirs = await self._ask(peer, WORK, None)
             self._work = max(theirs, self._work, key=lambda one: one.total)
         while True:
-            changes = await self._ask(peer, "changes", self._cursors.get(peer, StoreChanges()), StoreChanges)
+            changes = await self._ask(peer, CHANGES, self._cursors.get(peer, StoreChanges()))
             wanted = [version.author for version in changes.versions if self._store.lacks(version)]
             for at in range(0, len(wanted), BATCH):
-                for raw in (await self._ask(peer, "records", wanted[at : at + BATCH], list[bytes]))[:BATCH]:
+                for raw in (await self._ask(peer, RECORDS, wanted[at : at + BATCH]))[:BATCH]:
                     with suppress(RemoteProtocolError):  # one bad record must not hold back the rest
                         self._store.learn(self._files.codec.open_record(raw))
                     await asyncio.sleep(TICK_S / BATCH)
@@ -331,16 +324,19 @@ class CreditService:
 
     # -- replies -------------------------------------------------------------------------------------
 
-    def _route[T](self, name: str, kind: type[T], handle: Callable[[PeerId, T], Any]) -> web.RouteDef:
-        async def serve(request: web.Request) -> web.StreamResponse:
-            throttle(self._requests, request)
-            try:
-                value = decode(await read_body(request, RECORD_BYTES_MAX), kind)
-                return reply_with(handle(peer_of(request), value))
-            except RemoteProtocolError:
-                raise web.HTTPBadRequest from None  # not an offence: a wrong clock is enough to cause it
+    def _routes(self) -> list[web.RouteDef]:
+        rates = NOTICE.new_rates()
+        return [
+            NOTICE.route(self._serve_notice, rates),
+            RECEIPT.route(self._serve_receipt, rates),
+            CHANGES.route(lambda _, last: self._store.changes(last), rates),
+            RECORDS.route(self._serve_records, rates),
+            WORK.route(lambda *_: self._work, rates),
+        ]
 
-        return web.post(PATH + name, serve)
+    def _serve_notice(self, peer: PeerId, is_taken_in: bool) -> bool:
+        self._collector.on_notice(loop_time(), peer, is_taken_in)
+        return True
 
     def _serve_receipt(self, peer: PeerId, raw: bytes) -> ReceiptReply:
         return self._collector.reply(

@@ -5,8 +5,7 @@ GET /kept    -> the offers that this member keeps; their bytes are served like a
 A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A server
 cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
 
-Under `diloco` no weights pass through here: `strategies/diloco` carries them. With `rounds` 1 they do,
-but not while a connected member trains, because a copy in float32 would fill the line for minutes.
+Under `diloco` no weights pass through here: `strategies/diloco` carries them.
 
 Weights are useless without the files that the manifest names, such as a tokeniser, so those are fetched too.
 """
@@ -18,7 +17,8 @@ import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from types import NoneType
+from typing import Annotated, Any, cast
 
 import msgspec
 from aiohttp import web
@@ -36,9 +36,8 @@ from p2ptrain.net.admission.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
 from p2ptrain.net.admission.succession import COPIES_MAX, KeptCopy, with_copy
 from p2ptrain.net.admission.swarm_state import SuccessionRules
 from p2ptrain.net.blobs.chunks import clear_parts
-from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.client import ask, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.net.trust.identity import read_private
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.roles import has_one_model
@@ -46,14 +45,11 @@ from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Adopt, Drop, Evaluate, OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, remember
 from p2ptrain.system import durable
 from p2ptrain.trainer import swarm_files
 
-KEPT_PATH = "/kept"
 TAG = "kept:"
-OFFERS_BYTES_MAX = 4096
 
 ROUND_S: Seconds = 20.0
 """One peer is asked in each round, if any is due."""
@@ -78,7 +74,12 @@ BEHIND = 0.1
 
 REMEMBERED_MAX = 256
 
-_OFFERS = msgspec.msgpack.Decoder(Annotated[list[Offer], Meta(max_length=COPIES_MAX)])
+Offers = Annotated[tuple[Offer, ...], Meta(max_length=COPIES_MAX)]
+
+
+def _endpoint(stage: int) -> Endpoint[None, tuple[Offer, ...]]:
+    path = "/kept" if stage == 1 else f"/kept/{stage}"
+    return Endpoint(path, NoneType, cast("Any", Offers), 4096, EXCHANGES_PER_S, EXCHANGES_BURST)
 
 
 class WeightKeeper:
@@ -98,10 +99,9 @@ class WeightKeeper:
         self._evaluated: dict[BlobId, None] = {}
         self._fetching: dict[BlobId, PeerId] = {}
         self._rest_until: Seconds = 0.0
-        self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
         self._background = Background()
         self.files = NamedFiles(folder.files, self._manifest)
-        self._path = KEPT_PATH if folder.stage() == 1 else f"{KEPT_PATH}/{folder.stage()}"
+        self._endpoint = _endpoint(folder.stage())
 
     @property
     def offers(self) -> tuple[Offer, ...]:
@@ -120,7 +120,7 @@ class WeightKeeper:
         return not self.trains and bool(self.files.wanted(self._shared_bytes_max))
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.get(self._path, self._serve, allow_head=False)]
+        return [self._endpoint.route(self._answer)]
 
     def feed(self, event: inputs.Input) -> None:
         """Take the replies to this keeper's requests, and hold back `TrainerReady` until it has resumed."""
@@ -156,11 +156,8 @@ class WeightKeeper:
     @property
     def _bytes_max(self) -> int:
         """The largest weights to keep; 0 where the history carries them, or the summaries."""
-        return (
-            0
-            if self._manifest.has_history or self._manifest.summaries.replace_strategy
-            else self._file_bytes_max
-        )
+        is_carried = self._manifest.has_history or self._manifest.summaries.replace_strategy
+        return 0 if is_carried else self._file_bytes_max
 
     @property
     def _file_bytes_max(self) -> int:
@@ -181,29 +178,13 @@ class WeightKeeper:
         """Whether this member's best weights are those for everybody's data, whatever their loss here."""
         return self.driver.node.context.scores.has_mixed
 
-    @property
-    def _works_in_rounds(self) -> bool:
-        return self.trains and self._manifest.strategy == "diloco"
-
-    def _rounds_bring_weights(self) -> bool:
-        """Return whether a connected member's rounds will bring this one the swarm's weights.
-
-        A member without steps does not count: two newcomers would each wait for the other's weights.
-        """
-        if not self._works_in_rounds:
-            return False
-        entries = filter(None, map(self.driver.node.reports.of, self.driver.transport.connected))
-        reports = (entry.report.message for entry in entries)
-        return any(one.step and not (one.finished or one.paused) for one in reports)
-
     def _reported(self, peer: PeerId) -> Offer | None:
         entry = self.driver.node.reports.of(peer)
         return entry.report.message.offer if entry else None
 
-    async def _serve(self, request: web.Request) -> web.StreamResponse:
-        throttle(self._rates, request)
+    def _answer(self, *_: object) -> tuple[Offer, ...]:
         self._keep_own()
-        return reply_with(self.offers)
+        return self.offers
 
     # -- copying -------------------------------------------------------------------------------------
 
@@ -222,8 +203,6 @@ class WeightKeeper:
             return None
         if self.trains and (self._ready is None or self.driver.node.state in (State.PAUSED, State.STARTING)):
             return None
-        if self._rounds_bring_weights():
-            return None
         due = []
         for peer in self.driver.transport.connected:
             (at, before), offer = self._asked.get(peer, (-math.inf, None)), self._reported(peer)
@@ -235,9 +214,8 @@ class WeightKeeper:
     async def _offers_of(self, peer: PeerId) -> list[Offer]:
         remember(self._asked, peer, (loop_time(), self._reported(peer)), REMEMBERED_MAX)
         try:
-            reply = await ask(self.driver.transport, "GET", peer, self._path, bytes_max=OFFERS_BYTES_MAX)
-            offers = _OFFERS.decode(reply.body)
-        except P2PTrainError, msgspec.DecodeError, UnicodeDecodeError:
+            offers = await self._endpoint.ask(self.driver.transport, peer, None) or ()
+        except P2PTrainError:
             return []
         return sorted((one for one in offers if one.size_bytes <= self._bytes_max), key=lambda one: one.loss)
 
@@ -248,7 +226,7 @@ class WeightKeeper:
     async def _consider(self, peer: PeerId, offer: Offer) -> None:
         is_useless = self.trains and (offer.loss >= self._loss or offer.blob in self._evaluated)
         is_useless |= self._has_common_model
-        if is_useless or offer.blob in self._fetching or self._rounds_bring_weights():
+        if is_useless or offer.blob in self._fetching:
             return
         path, file = self.driver.transport.path_to(peer), self._folder.kept / offer.blob
         self._fetching[offer.blob] = peer
@@ -314,7 +292,7 @@ class WeightKeeper:
         with suppress(OSError, P2PTrainError):
             await self._collect()
             copy = next((one for one in self._copies if one.is_evaluated), None)
-            if copy and not (0 < self._manifest.steps <= ready.step or self._rounds_bring_weights()):
+            if copy and not 0 < self._manifest.steps <= ready.step:
                 best = copy.offer
                 kept, own = await self._evaluate(best.blob, OWN)
                 is_own = ready.step > 0 and (self._manifest.learns_from_all or not copy.sponsor)
@@ -340,12 +318,12 @@ class WeightKeeper:
             offers.extend([(peer, offer) for offer in await self._offers_of(peer)])
 
         asking: dict[PeerId, asyncio.Task[None]] = {}
-        while loop_time() < deadline and not self._rounds_bring_weights():
+        while loop_time() < deadline:
             asking |= {
                 peer: self._background.start(add(peer)) for peer in transport.connected if peer not in asking
             }
             has_met_all = len(asking) >= len(self.driver.node.members) - 1
-            has_enough = has_met_all or (offers and not self._works_in_rounds)
+            has_enough = has_met_all or offers
             if has_enough and all(task.done() for task in asking.values()):
                 break
             await asyncio.sleep(MEET_S / 40)

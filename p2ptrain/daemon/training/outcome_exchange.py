@@ -10,8 +10,6 @@ import math
 from contextlib import suppress
 from operator import attrgetter
 
-import msgspec
-from aiohttp import web
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -26,21 +24,15 @@ from p2ptrain.home import outcome as home_outcome
 from p2ptrain.home import result as home_result
 from p2ptrain.home import snapshots
 from p2ptrain.home.result import ResultFile
-from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.client import ask, read_message, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.protocol.messages import decode
-from p2ptrain.protocol.rate_limit import Buckets, backoff
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds, peer_from_text, peer_text
 from p2ptrain.system import portable
 from p2ptrain.trainer import swarm_files
-
-PATH = "/outcome"
-BYTES_MAX = 4 * limits.KIB
-REQUESTS_PER_S, REQUESTS_AT_ONCE = 4.0, 16
 
 EVERY_S: Seconds = 2.0
 AGAIN_MAX_S: Seconds = 1800.0
@@ -64,6 +56,9 @@ class Word(Struct, frozen=True, array_like=True):
     is_copying: bool = False
 
 
+OUTCOME = Endpoint("/outcome", Word, Word, 4 * limits.KIB, per_s=4.0, at_once=16)
+
+
 class OutcomeExchange:
     """Sets `ProgressTracker.outcome`. Build it before listening."""
 
@@ -84,9 +79,8 @@ class OutcomeExchange:
         self._answers: dict[PeerId, Word] = {}
         self._copying: asyncio.Task[None] | None = None
         self._tried = "", -math.inf
-        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_AT_ONCE, limits.PEERS_MAX)
         self._transport.blobs.fetched = home_result.downloads(parts.folder)
-        self._transport.add_routes([web.post(PATH, self._serve)])
+        self._transport.add_routes([OUTCOME.route(self._answer)])
 
     async def run(self) -> None:
         while True:
@@ -101,7 +95,7 @@ class OutcomeExchange:
                     await self.refresh()
                     if not any(one.is_copying for one in self._answers.values()):
                         return
-                    await asyncio.sleep(1 / REQUESTS_PER_S)
+                    await asyncio.sleep(1 / OUTCOME.per_s)
         except TimeoutError:
             logger.warning("the server has not copied the whole result yet, and goes on at the next start")
 
@@ -198,26 +192,23 @@ class OutcomeExchange:
         self._answers.pop(peer, None)
         with suppress(P2PTrainError, TimeoutError):
             async with asyncio.timeout(ANSWER_S):
-                data = msgspec.msgpack.encode(Word(own))
-                reply = await ask(self._transport, "POST", peer, PATH, data=data, bytes_max=BYTES_MAX)
-            if reply.status == 200:
-                self._answers[peer] = decode(reply.body, Word)
+                answer = await OUTCOME.ask(self._transport, peer, Word(own))
+            if answer is not None:
+                self._answers[peer] = answer
         is_copying = peer in self._answers and self._answers[peer].is_copying
         wait_s = backoff(retries, EVERY_S, 5 * EVERY_S if is_copying else AGAIN_MAX_S)
         self._asked[peer] = loop_time() + wait_s, retries + 1
 
     # -- a server --------------------------------------------------------------------------------------
 
-    async def _serve(self, request: web.Request) -> web.Response:
-        throttle(self._rates, request)
-        offer = (await read_message(request, Word, BYTES_MAX)).outcome
+    def _answer(self, peer: PeerId, word: Word) -> Word:
         if not self._serves:
-            return reply_with(Word(self._own.latest))
-        if offer is not None and offer.author == peer_text(peer_of(request)) and self._fits(offer):
-            self._hear(peer_of(request), offer)
+            return Word(self._own.latest)
+        if (offer := word.outcome) is not None and offer.author == peer_text(peer) and self._fits(offer):
+            self._hear(peer, offer)
         self._review()
         self._copy()
-        return reply_with(Word(self._parts.progress.outcome, self._is_copying))
+        return Word(self._parts.progress.outcome, self._is_copying)
 
     def _hear(self, peer: PeerId, offer: Outcome) -> None:
         # The snapshot has been checked round by round, and a visitor's file has not.

@@ -10,9 +10,8 @@ It needs no trainer, so it also works during a pause. The command that asked for
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from types import NoneType
 from typing import Literal
-
-from aiohttp import web
 
 from p2ptrain.control.result import FetchState
 from p2ptrain.coordination.board import SNAPSHOT_WANTED
@@ -24,21 +23,15 @@ from p2ptrain.daemon.training.shared_files import download
 from p2ptrain.daemon.training.summaries import SummaryExchange
 from p2ptrain.home import result as home_result
 from p2ptrain.home.result import Fetched, Held, ResultFile, Standing
-from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.client import ask, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.runner import STRATEGY_TIMER
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.protocol.messages import Offer, Piece, Report, decode
-from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.messages import Offer, Piece, Report
 from p2ptrain.protocol.summaries import ONLY_SUMMARIES
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds, short
-
-PATH = "/result"
-BYTES_MAX = 32 * limits.KIB
-REQUESTS_PER_S, REQUESTS_AT_ONCE = 2.0, 8
 
 ROUND_S: Seconds = 1.0
 ANSWER_S: Seconds = 15.0
@@ -51,6 +44,8 @@ WRITING_S: Seconds = 120.0
 """The longest wait for a server that writes its snapshot."""
 
 TRIES = 3
+
+RESULT = Endpoint("/result", NoneType, Held, 32 * limits.KIB, per_s=2.0, at_once=8)
 
 
 class ResultExchange:
@@ -76,20 +71,13 @@ class ResultExchange:
         self._background = background
         self._trusted = trusted
         self._stage = parts.folder.stage()
-        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_AT_ONCE, limits.PEERS_MAX)
         self._task: asyncio.Task[None] | None = None
         self._ended: FetchState | None = None
         self.summaries: SummaryExchange | None = None
         self._wanted: tuple[Piece, ...] = ()
-        self._transport.add_routes([web.get(PATH, self._serve, allow_head=False)])
+        self._transport.add_routes([RESULT.route(lambda *_: self._agreed() or self._held())])
 
     # -- answering -------------------------------------------------------------------------------------
-
-    async def _serve(self, request: web.Request) -> web.Response:
-        throttle(self._rates, request)
-        if (held := self._agreed() or self._held()) is None:
-            raise web.HTTPNotFound
-        return reply_with(held)
 
     def _standing(self) -> Standing:
         return home_result.standing(self._parts.folder, self._file.stored.result, self._node.work)
@@ -215,8 +203,8 @@ class ResultExchange:
         if not self._node.trusts(peer, loop_time()):
             return None
         with suppress(P2PTrainError):
-            reply = await ask(self._transport, "GET", peer, PATH, bytes_max=BYTES_MAX)
-            if reply.status == 200 and (held := decode(reply.body, Held)).stage == self._stage:
+            held = await RESULT.ask(self._transport, peer, None)
+            if held is not None and held.stage == self._stage:
                 return held
         return None
 

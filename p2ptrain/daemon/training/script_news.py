@@ -7,25 +7,22 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-import msgspec
-from aiohttp import web
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
-from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time, wait_for_event
-from p2ptrain.net.reach.client import ask, read_message, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.protocol.messages import decode
-from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, clean, remember
 from p2ptrain.trainer.process.statements import Partner, Statement, SwarmNews
 
-PATH, BYTES_MAX, PARTNERS_MAX = "/script", 4096, 64
+SCRIPT = Endpoint("/script", Statement, Statement, 4096, per_s=4.0, at_once=16)
+
+PARTNERS_MAX = 64
 
 TICK_S, WARNINGS_S, RETRY_S = 0.25, 2.0, 1.0
 CONNECT_S: Seconds = 20.0
@@ -44,8 +41,7 @@ class ScriptNews:
         self._own, self._changed = Statement(), asyncio.Event()
         self._partners: dict[PeerId, tuple[Partner, Seconds]] = {}
         self._sending: set[PeerId] = set()
-        self._rates = Buckets(4.0, 16, limits.PEERS_MAX)
-        network.transport.add_routes([web.post(PATH, self._serve)])
+        network.transport.add_routes([SCRIPT.route(self._answer)])
 
     def on_statement(self, own: Statement) -> None:
         if own.result != self._own.result:  # those that have long waited for it must now get time to act
@@ -100,24 +96,19 @@ class ScriptNews:
     async def _send(self, peer: PeerId) -> None:
         own, transport, before = self._own, self._network.transport, self._update(peer).statement
         with suppress(P2PTrainError):
-            reply = await ask(
-                transport, "POST", peer, PATH, data=msgspec.msgpack.encode(own), bytes_max=BYTES_MAX
-            )
-            if reply.status == 200:
-                theirs, known = decode(reply.body, Statement), self._update(peer).statement
+            theirs = await SCRIPT.ask(transport, peer, own)
+            if theirs is not None:
+                known = self._update(peer).statement
                 self._update(peer, received=own, statement=theirs if known is before else known)
-            self._update(peer, is_mute=reply.status == 404)
+            self._update(peer, is_mute=theirs is None)
         self._changed.set()
         await asyncio.sleep(RETRY_S * (self._update(peer).received != own))
         self._sending.discard(peer)
 
-    async def _serve(self, request: web.Request) -> web.StreamResponse:
-        throttle(self._rates, request)
-        self._update(
-            peer_of(request), statement=await read_message(request, Statement, BYTES_MAX), is_mute=False
-        )
+    def _answer(self, peer: PeerId, theirs: Statement) -> Statement:
+        self._update(peer, statement=theirs, is_mute=False)
         self._changed.set()
-        return reply_with(self._own)
+        return self._own
 
     def _warnings(self, *, is_lonely: bool) -> tuple[str, ...]:
         status, driver = self._status(), self._driver

@@ -10,8 +10,6 @@ import asyncio
 import math
 from typing import Annotated
 
-import msgspec
-from aiohttp import web
 from msgspec import Meta, Struct
 
 from p2ptrain.daemon.driver import Driver
@@ -24,21 +22,19 @@ from p2ptrain.home.summaries import SummaryStore
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.admission import entries as admission_entries
 from p2ptrain.net.admission.entries import SignedEntry, Version
-from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time, wait_for_event
-from p2ptrain.net.reach.client import ask, read_message, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
-from p2ptrain.protocol.messages import PeerName, Piece, decode
+from p2ptrain.protocol.messages import PeerName, Piece
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.summaries import AUTHORS_MAX, Entry, bytes_max
 from p2ptrain.protocol.traits import Summaries
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural
 
-PATH = "/head"
 ENTRIES_MAX = AUTHORS_MAX + 1
 HOLDING_BYTES_MAX = 64 * ENTRIES_MAX
 REPLY_BYTES_MAX = HOLDING_BYTES_MAX + (admission_entries.BYTES_MAX + 8) * ENTRIES_MAX
@@ -83,6 +79,11 @@ class Reply(Struct, frozen=True, array_like=True):
     entries: Annotated[tuple[bytes, ...], Meta(max_length=ENTRIES_MAX)]
 
 
+HEAD = Endpoint(
+    "/head", Holding, Reply, REPLY_BYTES_MAX, 2 / REST_S, 16, question_bytes_max=HOLDING_BYTES_MAX
+)
+
+
 class Conversation(Struct):
     """What is known of a connected peer. `holding` is None until it has answered."""
 
@@ -111,7 +112,6 @@ class SummaryExchange:
         self._bytes_max = bytes_max(self._manifest)
         self._peers: dict[PeerId, Conversation] = {}
         self._fetching: set[BlobId] = set()
-        self._request_rates = Buckets(2 / REST_S, 16, limits.PEERS_MAX)
         self._entry_rates = Buckets(ENTRIES_PER_S, ENTRIES_AT_ONCE, limits.PEERS_MAX)
         self._summary_rates = Buckets(SUMMARIES_PER_S, SUMMARIES_AT_ONCE, limits.PEERS_MAX)
         self._began = loop_time()
@@ -121,7 +121,7 @@ class SummaryExchange:
         self._wake = asyncio.Event()
         self._background = Background()
         network.transport.blobs.summaries = self._store.path
-        network.transport.add_routes([web.post(PATH, self._serve)])
+        network.transport.add_routes([HEAD.route(self._answer)])
         network.on_connect.append(self._on_connect)
         driver.declare = self._declare
 
@@ -301,24 +301,20 @@ class SummaryExchange:
         versions = {peer: one.version for peer, one in self._store.entries.items()}
         return Holding(versions, is_answer, self._network.keeper.lacks_files)
 
-    async def _serve(self, request: web.Request) -> web.Response:
-        throttle(self._request_rates, request)
-        theirs, own = await read_message(request, Holding, HOLDING_BYTES_MAX), self._holding()
-        if talk := self._peers.get(peer_of(request)):
+    def _answer(self, asker: PeerId, theirs: Holding) -> Reply:
+        own = self._holding()
+        if talk := self._peers.get(asker):
             talk.holding = theirs
             if _newer(theirs, own) and not theirs.is_answer and talk.due_at:
                 talk.due_at, talk.is_answer = 0.0, True
             self._wake.set()
-        return reply_with(Reply(own, tuple(self._store.entries[peer].raw for peer in _newer(own, theirs))))
+        return Reply(own, tuple(self._store.entries[peer].raw for peer in _newer(own, theirs)))
 
     async def _ask(self, peer: PeerId, talk: Conversation) -> None:
         is_done = False
         try:
-            question = msgspec.msgpack.encode(self._holding(is_answer=talk.is_answer))
-            transport = self._network.transport
-            answer = await ask(transport, "POST", peer, PATH, data=question, bytes_max=REPLY_BYTES_MAX)
-            if answer.status == 200:
-                reply = decode(answer.body, Reply)
+            reply = await HEAD.ask(self._network.transport, peer, self._holding(is_answer=talk.is_answer))
+            if reply is not None:
                 talk.holding = reply.holding
                 signed = [admission_entries.read(self._network.membership, raw) for raw in reply.entries]
                 is_done = all([await self._take(peer, one) for one in signed])

@@ -12,28 +12,20 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 
-import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
 from p2ptrain.net.admission.admitting import COUNTS_MAX, Admission
-from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background
-from p2ptrain.net.reach.client import Requester, ask, read_message, reply_with
+from p2ptrain.net.reach.client import Requester
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.protocol.messages import Key, Natural, decode
-from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.messages import Key, Natural
 from p2ptrain.protocol.types import PeerId, Seconds
-
-USES_PATH = "/uses"
-BYTES_MAX = 128 * limits.KIB
 
 ASK_S: Seconds = 4.0
 """As long as a steward waits for the founder: it must fit into a newcomer's connection."""
-
-EXCHANGES_PER_S, EXCHANGES_BURST = 2.0, 256
-"""Two for each join, at the rate that an issuer takes joins from a few classrooms."""
 
 _IssuerAndInvite = Annotated[bytes, Meta(min_length=64, max_length=64)]
 
@@ -43,6 +35,10 @@ class Counts(Struct, frozen=True, array_like=True):
 
     admitted: Annotated[dict[_IssuerAndInvite, Natural], Meta(max_length=COUNTS_MAX)]
     open: Annotated[dict[Key, Natural], Meta(max_length=COUNTS_MAX)]
+
+
+USES = Endpoint("/uses", Counts, Counts, 128 * limits.KIB, per_s=2.0, at_once=256)
+"""Two questions for each join, at the rate that an issuer takes joins from a few classrooms."""
 
 
 class InviteUses:
@@ -67,12 +63,11 @@ class InviteUses:
         self._issuers = issuers
         self._may_be_online = may_be_online
         self._open: Counter[bytes] = Counter()
-        self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
         self._background = Background()
         self._is_closed = False
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(USES_PATH, self._serve)]
+        return [USES.route(self._answer)]
 
     @asynccontextmanager
     async def deciding(self, invite: bytes) -> AsyncIterator[int]:
@@ -101,20 +96,17 @@ class InviteUses:
         """Return the peer's open joins."""
         with suppress(P2PTrainError, TimeoutError):
             async with asyncio.timeout(ASK_S):
-                own = msgspec.msgpack.encode(self._counts())
-                reply = await ask(self.transport, "POST", peer, USES_PATH, data=own, bytes_max=BYTES_MAX)
-            if reply.status == 200:
-                counts = decode(reply.body, Counts)
+                counts = await USES.ask(self.transport, peer, self._counts())
+            if counts is not None:
                 self._hear(counts)
                 return counts.open
         return {}
 
-    async def _serve(self, request: web.Request) -> web.StreamResponse:
-        throttle(self._rates, request)
-        if self._admission() is None or peer_of(request) not in self._issuers():
-            raise web.HTTPNotFound
-        self._hear(await read_message(request, Counts, BYTES_MAX))
-        return reply_with(self._counts())
+    def _answer(self, peer: PeerId, theirs: Counts) -> Counts | None:
+        if self._admission() is None or peer not in self._issuers():
+            return None
+        self._hear(theirs)
+        return self._counts()
 
     def _counts(self) -> Counts:
         admission = self._admission()

@@ -5,11 +5,10 @@ Any member's validation data can judge for all, so the chooser asks for no verdi
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.claims import TOLERANCE, claim_limit
 from p2ptrain.coordination.decline import CLEARLY, is_clearly_worse, is_ruined, raised
 from p2ptrain.coordination.figures import Figure, is_better, is_spoilt
 from p2ptrain.coordination.result import Best
-from p2ptrain.node.early_stopping import TOLERANCE
 from p2ptrain.node.ending.company import stands_on_history
 from p2ptrain.node.ending.record import falls_short
 from p2ptrain.node.ending.rivals import Rival

@@ -49,6 +49,15 @@ WAIT_MIN_S = 2.0
 ROUND_MAX_S = 600.0
 """The longest round (guess)."""
 
+RING_MEMBERS = 16
+"""Larger swarms form several rings. A ring takes 2 (n - 1) latencies, and one failing member delays it."""
+
+FIRST_WAIT_S = 10.0
+"""The deadline until round times have been measured (guess)."""
+
+PATIENCE_S = 5.0
+"""A coordinator that is silent for this long is replaced (guess)."""
+
 
 class Placement(Struct, frozen=True):
     """A member's last ring, and when it was formed."""
@@ -161,7 +170,7 @@ class RingPlanner:
         clean = [peer for peer in order if peer not in self._suspicion]
         for part in (clean, *split_evenly(suspects, 2)):
             for group in self._separate(part):
-                yield from split_evenly(group, -(-len(group) // self._config.ring_max))
+                yield from split_evenly(group, -(-len(group) // RING_MEMBERS))
         for peer in suspects if len(suspects) <= 2 else ():  # an isolated member may try again later
             self._suspicion[peer] -= 1
             if self._suspicion[peer] <= 0:
@@ -205,11 +214,11 @@ class RingCoordinator:
     """
 
     def __init__(self, config: Config) -> None:
-        self.times = AdaptiveDeadline(WAIT_MIN_S, ROUND_MAX_S, first_s=config.wait_s)
+        self.times = AdaptiveDeadline(WAIT_MIN_S, ROUND_MAX_S, first_s=FIRST_WAIT_S)
         self.inspection = Inspection(config.examples)
         self.trains = True
         self._planner = RingPlanner(config, self.times)
-        self.election = Leadership(Patience(config.patience_s), self._planner.clear)
+        self.election = Leadership(Patience(PATIENCE_S), self._planner.clear)
         self._has_timer = self._is_inspecting = False
 
     def handle(self, ctx: Context, event: Event) -> list[Effect] | None:

@@ -9,7 +9,7 @@ from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import copy_to, deliver_own, offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
-from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.claims import TOLERANCE, claim_limit
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.outer_step import Outer, OuterStep
@@ -17,7 +17,7 @@ from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, Publish, Reduce, Send, SetTimer
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, Slot, short
-from p2ptrain.strategies.allreduce.coordinator import RingCoordinator
+from p2ptrain.strategies.allreduce.coordinator import PATIENCE_S, RingCoordinator
 from p2ptrain.strategies.allreduce.protocol import (
     AVOIDS_MAX,
     COUNT_BITS,
@@ -46,6 +46,9 @@ INSPECTIONS = 2
 
 MESSAGES: tuple[type[Message], ...] = (Ready, Ring, Call)
 
+WORSE = 0.1
+"""A mean may be worse by this share. On one-sided data, the local weights always look better (guess)."""
+
 
 class Phase(StrEnum):
     TRAIN = "training"
@@ -71,8 +74,10 @@ PHASES: dict[tuple[Phase, str], Phase] = {
 class Strategy(BaseStrategy[Phase]):
     """A ring member, which may also coordinate."""
 
+    shares_weights = True
+
     def __init__(self, config: Config) -> None:
-        super().__init__(PHASES, Phase.TRAIN, config.settle_s, config.tolerance)
+        super().__init__(PHASES, Phase.TRAIN, config.settle_s, TOLERANCE)
         self._config = config
         self._catch_up = CatchUp()
         self._outer = OuterStep(Outer(config.outer), None, config.momentum)
@@ -255,7 +260,7 @@ class Strategy(BaseStrategy[Phase]):
         Very bad weights also have a large standard error, which must not excuse them.
         """
         noise = min((error for error in (event.errors[0], *event.differences[1:]) if error >= 0), default=0.0)
-        return claim_limit(loss, self._config.worse, noise) if math.isfinite(loss) else -math.inf
+        return claim_limit(loss, WORSE, noise) if math.isfinite(loss) else -math.inf
 
     def _on_failed(self, ctx: Context, reason: str, silent: PeerId | None) -> list[Effect]:
         note = Note("ring_failed", {"reason": reason, "silent": short(silent) if silent else ""})
@@ -273,7 +278,7 @@ class Strategy(BaseStrategy[Phase]):
         self._advance("ring failed or mean rejected")
         if silent is not None:
             return self._contribute(ctx, None)
-        return [*inspections, Publish(self._publish_tag), SetTimer("ask", self._config.patience_s)]
+        return [*inspections, Publish(self._publish_tag), SetTimer("ask", PATIENCE_S)]
 
     @property
     def _publish_tag(self) -> str:

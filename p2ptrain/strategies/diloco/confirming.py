@@ -35,30 +35,31 @@ class Confirming:
     def is_asked(self) -> bool:
         """Return whether a request is open. An answer that the archiver has just missed is repeated."""
         member = self._member
-        if member.to_confirm is not None and self._last is not None:
+        if member.health.to_confirm is not None and self._last is not None:
             at, rollbacks, answer = self._last
-            is_same = (rollbacks, answer.work) == (member.catalogue.count, member.to_confirm[1])
+            is_same = (rollbacks, answer.work) == (member.catalogue.count, member.health.to_confirm[1])
             if is_same and member.ctx.now - at < 2 * ASK_AGAIN_S:
                 self.answer(is_good=answer.is_good)
-        return member.to_confirm is not None
+        return member.health.to_confirm is not None
 
     def has_doubt(self) -> bool:
         """Confirm what a single evaluation finds good. Return True once a request needs more than that."""
         member = self._member
         if not self.is_asked() or self._is_glancing:
             return False
-        if self._doubted == member.to_confirm:
+        if self._doubted == member.health.to_confirm:
             return True
-        self._is_glancing = member.has_borrowed_slot = True
+        self._is_glancing = True
+        member.borrow_slot()
         member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
-        then = partial(self._on_glanced, member.to_confirm, member.ctx.board.changes)
+        then = partial(self._on_glanced, member.health.to_confirm, member.ctx.board.changes)
         member.out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, then)
         return False
 
     def _on_glanced(self, request: tuple[PeerId, int] | None, changes: int, reply: Evaluated | None) -> None:
         member = self._member
         self._is_glancing = False
-        if (request, changes) != (member.to_confirm, member.ctx.board.changes):
+        if (request, changes) != (member.health.to_confirm, member.ctx.board.changes):
             return
         now = Measured(reply.losses[0] if reply else math.nan, member.history.applied.progress)
         if not math.isfinite(now.loss) or self._is_above(now) or self.is_overstated(now):
@@ -69,8 +70,8 @@ class Confirming:
     def is_undecided(self) -> bool:
         """Return whether the weights may yet be taken back, so that they must not be this member's result."""
         member = self._member
-        if self._last is None or member.to_confirm is not None:
-            return member.to_confirm is not None
+        if self._last is None or member.health.to_confirm is not None:
+            return member.health.to_confirm is not None
         at, rollbacks, answer = self._last
         is_recent = member.ctx.now - at < 2 * ASK_AGAIN_S
         return (
@@ -117,16 +118,17 @@ class Confirming:
 
     def answer(self, *, is_good: bool) -> None:
         member = self._member
-        if member.to_confirm is not None:
-            archiver, work = member.to_confirm
-            member.to_confirm = self._doubted = None
+        if member.health.to_confirm is not None:
+            archiver, work = member.health.to_confirm
+            member.health.close_request()
+            self._doubted = None
             if not is_good:
                 member.out.add(Note("found_spoilt"))
             member.out.send(archiver, answer := Confirmation(work, is_good))
             self._last = member.ctx.now, member.catalogue.count, answer
 
     def _confirmed(self) -> KeptSnapshot | None:
-        asked = self._member.to_confirm
+        asked = self._member.health.to_confirm
         return self._member.catalogue.up_to(asked[1]) if asked else None
 
     def _known(self) -> Measured | None:

@@ -53,7 +53,7 @@ class Evaluation:
 
         `is_shared` means that the local weights have just been set to the shared ones.
         """
-        self._member.has_borrowed_slot = False
+        self._member.return_slot()
         self.tag = tag
         self._has_copy = tag == "last" or self._wants_copy()
         ctx, record = self._ctx, self._rounds.record

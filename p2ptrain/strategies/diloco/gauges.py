@@ -70,7 +70,7 @@ class Gauges:
         return batch, work.step_s * self._batch / work.batch
 
     def _halve_in_large_group(self) -> None:
-        total = self._member.effective_members * self._ctx.manifest.step_tokens / self._critical_tokens
+        total = self._member.rounds.effective_members * self._ctx.manifest.step_tokens / self._critical_tokens
         if total >= gain.HALVES_FROM:
             self._batch_share = 0.5
         elif total < WHOLE_BELOW:

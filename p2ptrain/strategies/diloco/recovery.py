@@ -136,11 +136,11 @@ class Recovery:
 
     @property
     def is_on_probation(self) -> bool:
-        return self._member.health is Health.PROBATION
+        return self._member.health.state is Health.PROBATION
 
     @property
     def holds_the_end(self) -> bool:
-        return self._member.has_ended and not self._member.fault and self._confirming.is_undecided()
+        return self._member.has_ended and not self._member.health.fault and self._confirming.is_undecided()
 
     # -- events ----------------------------------------------------------------------------------------
 
@@ -149,7 +149,7 @@ class Recovery:
         has_loss = not self._ctx.manifest.is_attached  # a script reports none
         self._batches.append((event.samples - self._samples) / steps)
         self._samples = event.samples
-        if self._member.health is Health.STOPPED:
+        if self._member.health.state is Health.STOPPED:
             return []
         if has_loss and not math.isfinite(event.loss):
             self._measure()
@@ -164,13 +164,13 @@ class Recovery:
         loss = event.losses[0]
         self._training_alarm.on_evaluated(event.seconds)
         self._follow_history()
-        if self._member.health is not Health.TRAINING:
+        if self._member.health.state is not Health.TRAINING:
             return
         if (self._is_excused and math.isfinite(loss)) or self._alarm.is_noise(loss):
             return
         is_doubtful = math.isfinite(loss) and self._alarm.rings(self._now(loss), self._best, self._own.step)
         if self._has_risen_for_all:
-            self._member.common_rise_at = self._ctx.now
+            self._member.health.on_common_rise()
             is_doubtful |= not self._alarm.has_accepted(self._now(loss), self._own.step)
         is_due = (is_doubtful or self._better_snapshot(loss)) and not self._suspects
         if is_due or not math.isfinite(loss):
@@ -179,16 +179,16 @@ class Recovery:
     def go_on(self) -> None:
         """Begin the measurement that the state waits for, if it is due. Call it between steps."""
         member = self._member
-        member.lr_scale = self._own.lr_scale
+        member.health.on_rate(self._own.lr_scale)
         self._follow_history()
         if self._rounds.is_opening:
             return
-        if member.health is Health.STOPPED:
-            is_due = self._ctx.now - member.stopped_at >= RETEST_S
+        if member.health.state is Health.STOPPED:
+            is_due = self._ctx.now - member.health.stopped_at >= RETEST_S
         elif self._probation is not None:
             is_due = self._has_taken(self._probation, self._probation.due)
         else:
-            is_due = member.health is Health.CONFIRMING and self._rounds.would_be_heard
+            is_due = member.health.state is Health.CONFIRMING and self._rounds.would_be_heard
             is_due |= self._rounds.has_newest and self._confirming.has_doubt()
             is_due |= bool(self._suspects) and not self._is_rechecking
         if is_due:
@@ -206,7 +206,7 @@ class Recovery:
         if self._rollbacks != member.catalogue.count and not member.is_abandoned:
             self._rollbacks = member.catalogue.count
             self._alarm = ValidationAlarm(self._ctx.manifest)
-            member.to_confirm = None
+            member.health.close_request()
 
     def _has_taken(self, probation: Probation, steps: int) -> bool:
         """Return whether a probation has had so many steps, or all that the run had left."""
@@ -248,7 +248,7 @@ class Recovery:
         """The share by which sound local weights may lie above the shared ones."""
         member = self._member
         shrunk = member.work.batch / max(1.0, min(self._batches, default=math.inf))
-        crowded = min(member.effective_members, LARGE_GROUP) / SMALL_GROUP
+        crowded = min(member.rounds.effective_members, LARGE_GROUP) / SMALL_GROUP
         return LOCAL_NOISE * math.sqrt(max(1.0, shrunk) * max(1.0, crowded))
 
     def _is_spoilt(self, loss: Loss, found: Losses) -> bool:
@@ -297,11 +297,11 @@ class Recovery:
             self._evaluation.forget_best()
             self._measure()
         elif found is None:
-            member.to_confirm = None
+            member.health.close_request()
             self._return_to_rounds(Health.TRAINING)
         elif not is_repeated(self._ctx.manifest, found.best.validation, best):
-            member.stop(MISCOMPUTES)
-        elif member.health is Health.STOPPED:
+            member.health.stop(MISCOMPUTES)
+        elif member.health.state is Health.STOPPED:
             self._on_retest_passed()
         elif not math.isfinite(found.own.validation):
             self._fail(found)
@@ -309,12 +309,12 @@ class Recovery:
             self._judge_healing(self._probation, self._probation.of_others, found)
         elif self._probation is not None:
             self._judge_probation(self._probation, found)
-        elif member.health is Health.CONFIRMING:
+        elif member.health.state is Health.CONFIRMING:
             self._confirm(found)
         elif self._confirming.is_asked() and not self._is_new_and_spoilt(found):
             self._judge_provisional(found)
         else:
-            member.to_confirm = None  # the archiver asks again
+            member.health.close_request()  # the archiver asks again
             self._judge_rise(found, checked)
 
     def _is_new_and_spoilt(self, found: Losses) -> bool:
@@ -346,7 +346,7 @@ class Recovery:
         if has_risen and not self._has_taken(probation, probation.steps):
             probation.due *= 2
         elif has_risen and loss.validation > raised(start.validation, UNCONFIRMED):  # its own steps do harm
-            self._member.to_confirm = None
+            self._member.health.close_request()
             self._fail(found)
         else:
             self._confirming.answer(is_good=not has_risen)
@@ -465,7 +465,7 @@ class Recovery:
         if probation is None and self._backoff.setbacks.count == 1:  # one spike is common in sound training
             return self._return_to_rounds(Health.TRAINING)
         self._begin_probation(failures + 1)
-        return self._member.stop(fault) if fault else None
+        return self._member.health.stop(fault) if fault else None
 
     def _fault(self, probation: Probation, found: Losses) -> str:
         """Return why the GPU is to blame for failing again; empty if the recipe could be.
@@ -488,7 +488,7 @@ class Recovery:
         if self._probation is not None:
             others = {peer: self._probation.others.get(peer, step) for peer, step in others.items()}
         self._probation = Probation(others, failures, self._own.step, bool(self._member.long_work))
-        self._member.enter(Health.PROBATION)
+        self._member.health.enter(Health.PROBATION)
         self._member.out.add(Adopt("rate", OWN, lr_scale=PROBATION_RATE * self._own.lr_scale))
         return self._probation
 
@@ -500,18 +500,17 @@ class Recovery:
         if self._probation is None:
             self._return_to_rounds(Health.TRAINING)
         else:
-            self._member.enter(Health.PROBATION)
+            self._member.health.enter(Health.PROBATION)
 
     def _return_to_rounds(self, state: Health) -> None:
         member = self._member
-        if member.fault or self._probation is not None:
-            member.out.add(Note("gpu_passed" if member.fault else "probation_ended"))
+        if member.health.fault or self._probation is not None:
+            member.out.add(Note("gpu_passed" if member.health.fault else "probation_ended"))
         if self._probation and self._probation.others and member.long_work and not self._probation.had_branch:
             # Otherwise each would campaign with a branch, and all but one would download a snapshot.
             self._back_to_shared()
         self._probation = None
-        member.fault = ""
-        member.enter(state)
+        member.health.recover(state)
         member.out.add(Adopt("rate", OWN, lr_scale=self._own.lr_scale))
 
     def _accept(self, loss: float) -> None:

@@ -160,7 +160,7 @@ class Result:
 
     def _have_most_contributed(self, last: Record) -> bool:
         """Return whether most of the last round's members sent updates. One without steps left sends none."""
-        return 2 * self._rounds.member.effective_members > len(last.members)
+        return 2 * self._rounds.member.rounds.effective_members > len(last.members)
 
     def _is_agreed(self, last: Record) -> bool:
         """Return whether the whole swarm has made the result, so that all should end with it."""

@@ -133,6 +133,6 @@ class Run:
             self._anchor.drop()
         if self._ctx.board.awaits_turn:
             return [] if had_waited else self._own.report()
-        train = self._steps.request(rounds.record, member.effective_members)
+        train = self._steps.request(rounds.record, member.rounds.effective_members)
         train = replace(train, steps=int(min(train.steps, left)))
         return self._anchor.pull(self._ctx, self._own.step) + rounds.direct(train)

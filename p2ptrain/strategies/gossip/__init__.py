@@ -9,8 +9,7 @@ replaced. At the end the peers wait for each other and average a few times witho
 If members' data differ, no loss decides. Moves are clipped to the usual length, larger files count for more,
 and a member that is ahead waits for its partners.
 
-Settings add outer momentum (NoLoCo), exchanges of one fragment per turn, random partners, or one-way
-push-sum: own <- (w own + m theirs) / (w + m) and w <- w + m, where m is half of the sender's mass w.
+Settings add outer momentum (NoLoCo), or exchanges of one fragment per turn.
 
 With `race`, the run opens with a search for the learning rate; see `race/`.
 

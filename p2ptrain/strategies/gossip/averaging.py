@@ -45,15 +45,14 @@ class Staleness:
 
     Args:
         slack: ages within this many steps count equally.
-        alike_from: so do ages whose ratio is at least this; 0 disables weighting.
 
     Attributes:
         offset: the age of the local weights minus the local steps.
         stale_steps: see `Pacing.stale_steps`.
     """
 
-    def __init__(self, slack: int, alike_from: float) -> None:
-        self._slack, self._alike_from = slack, alike_from
+    def __init__(self, slack: int) -> None:
+        self._slack = slack
         self.offset, self.stale_steps = 0.0, math.inf
 
     def at(self, step: int) -> int:
@@ -62,11 +61,11 @@ class Staleness:
 
     def is_stale(self, age: int, other: int) -> bool:
         """Return whether weights of this age have missed several exchanges that the others had."""
-        return bool(self._alike_from) and other - age > self.stale_steps
+        return other - age > self.stale_steps
 
     def ratio(self, own: int, theirs: int) -> float:
         """Return the partner's weight relative to this node's."""
-        return rule.ratio(own, theirs, self.stale_steps, self._slack, self._alike_from)
+        return rule.ratio(own, theirs, self.stale_steps, self._slack)
 
     def mix(self, own: int, theirs: int, share: float) -> None:
         """Average the partner's claimed age in with the same share as its weights."""
@@ -158,10 +157,6 @@ class Averaging:
         return (
             [copy, Publish(tag, MINE, codec=codec, ranges=ranges)] if ranges else [Publish(tag, codec=codec)]
         )
-
-    def keep(self, tag: str) -> list[Effect]:
-        """Take a snapshot without publishing it."""
-        return [copy_to(tag, MINE, OWN)]
 
     def measure(self, tag: str, meeting: Meeting, examples_max: int, quick: int = 0) -> list[Effect]:
         """Evaluate the mixture and, as a baseline, the weights without the partner.

@@ -1,7 +1,7 @@
 """Settings of `gossip`."""
 
 import math
-from typing import Annotated, Literal
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -24,17 +24,13 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Settings shared by the whole swarm. Defaults were measured on small models unless noted.
 
     exchange_steps: optimiser steps per round; 0 chooses from the cost of an exchange and the user's budget.
-        With a non-default `mode`, `partners`, `exchanges`, `fragments` or outer step, 0 means 50.
+        With a non-default `exchanges`, `fragments` or outer step, 0 means 50.
         A fixed interval ignores the budget, and does not discount stale weights.
     exchanges: consecutive exchanges per round; use log2 of the number of peers for skewed data.
-    mix_examples: validation examples for evaluating a mixture; 0 means four batches, from 16 to 128.
     report_s: the time between evaluations of the local loss, at least 200 times their duration (guess).
     ask_again_s: an unanswered request is repeated after this time (guess).
     timeout_s: a silent partner times out after this, or after 4 typical exchanges if that is longer (guess).
     settle_s: a finished peer waits this long for the others, or a quarter of its running time (guess).
-    consensus: final exchanges without training, per doubling of the number of peers.
-    partners: `pairs` follows a schedule that converges to one point; `random` is a baseline.
-    mode: `swap` exchanges weights both ways; `push_sum` sends them one way without waiting.
     fragments: each exchange moves one of this many parts of the weights; the final exchanges move all.
     outer, b, g: outer momentum, weight of the local delta, and pull towards the partner (NoLoCo,
         2506.10911). The default is plain averaging; for skewed data try 0.3 to 0.5, 0.7 and 0.7. The momentum
@@ -43,27 +39,19 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     unlike: if members bring their own data, setting this has each judge mixtures by its own loss, as
         `--objective own` does. 0 refuses those that raise it. Any other value lets them raise it by 5 % and
         a further this * (loss + 1). With that objective, attached loops default to 0.1.
-    alike_from: two peers count equally if one has at least this share of the other's steps or is at most
-        four rounds behind; otherwise they are weighted by steps. Stale weights count far less.
-        With 0 all count equally (guess).
     race: begin with a short race between learning rates, from a hundredth to fifty times the task's.
     """
 
     exchange_steps: Annotated[int, Meta(ge=0)] = 0
     exchanges: PositiveInt = 1
-    mix_examples: Annotated[int, Meta(ge=0)] = 0
     report_s: Annotated[float, Meta(gt=0)] = 2.0
     ask_again_s: Annotated[float, Meta(gt=0)] = 1.0
     timeout_s: Annotated[float, Meta(gt=0)] = 5.0
     settle_s: Annotated[float, Meta(ge=0)] = 20.0
-    consensus: Annotated[int, Meta(ge=0)] = 3
-    partners: Literal["pairs", "random"] = "pairs"
-    mode: Literal["swap", "push_sum"] = "swap"
     fragments: Annotated[int, Meta(ge=1, le=1000)] = 1
     outer: Annotated[float, Meta(ge=0)] = 0.0
     b: Annotated[float, Meta(ge=0, le=2)] = 1.0
     g: Annotated[float, Meta(gt=0, le=2)] = 1.0
-    alike_from: Annotated[float, Meta(ge=0, le=1)] = 0.5
     scale_lr: bool = True
     unlike: Annotated[float, Meta(ge=0)] = 0.0
     race: bool = False
@@ -81,21 +69,21 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def in_lockstep(self) -> list[str]:
         """The settings in use for which all members must count the same turns."""
-        names, usual = ("outer", "b", "g", "exchanges", "fragments", "mode", "partners"), Config()
+        names, usual = ("outer", "b", "g", "exchanges", "fragments"), Config()
         return [name for name in names if getattr(self, name) != getattr(usual, name)]
 
     def examples(self, ctx: Context) -> int:
         """Return the number of validation examples for evaluating a mixture."""
-        return self.mix_examples or min(max(16, 4 * ctx.pacing.gauges.batch), 128)
+        return min(max(16, 4 * ctx.pacing.gauges.batch), 128)
 
     def quick_examples(self, ctx: Context) -> int:
         """Return that number for a partner with a good record. Serious harm shows on a quarter of a batch."""
         few = (ctx.pacing.gauges.batch // 4 or 1) if ctx.manifest.has_comparable_losses else 128
-        return self.mix_examples or min(few, self.examples(ctx))
+        return min(few, self.examples(ctx))
 
     def compared_examples(self, ctx: Context) -> int:
         """Return those of a first comparison. A full one costs nearly 3 steps in every `TEXT_APART`."""
-        if self.mix_examples or not ctx.manifest.traits.pretrains:
+        if not ctx.manifest.traits.pretrains:
             return self.examples(ctx)
         return max(COMPARED_MIN, self.examples(ctx) // 4)
 
@@ -110,7 +98,3 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.outer >= MOMENTUM_MAX:
             raise ValueError(f"`outer` of {MOMENTUM_MAX} or more diverges in pairs; use 0.3 to 0.5")
-        if self.mode == "push_sum" and (self.fragments > 1 or (self.outer, self.b, self.g) != (0, 1, 1)):
-            raise ValueError(
-                "`push_sum` sends whole weights and does not support `fragments`, `outer`, `b` or `g`"
-            )

@@ -12,6 +12,9 @@ from p2ptrain.strategies.gossip.config import Config
 TRIES_PER_TURN = 4
 """The final averaging gives up after this many attempts for each of its turns (guess)."""
 
+FINAL_EXCHANGES = 3
+"""Without training, for each doubling of the number of peers."""
+
 
 class Phase(StrEnum):
     RUN = "training and averaging"
@@ -51,7 +54,7 @@ class Ending:
     def begin_averaging(self, ctx: Context) -> int:
         """Return the number of final turns."""
         partners = len(ctx.partners())
-        due = self._config.consensus * report_gossip.turns(partners + 1) if partners else 0
+        due = FINAL_EXCHANGES * report_gossip.turns(partners + 1) if partners else 0
         if (
             partners == 1 and ctx.manifest.traits.fine_tunes
         ):  # a pair agrees in one exchange, and these are in f32

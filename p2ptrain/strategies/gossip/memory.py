@@ -11,7 +11,6 @@ class Memory(Struct, frozen=True):
 
     keep: Offer | None
     mixing: RobustMixing
-    mass: float = 1.0
     older: float = 0.0  # `Staleness.offset`; checkpoints hold this name
     lr_scale: float = 1.0
     has_averaged: bool = False

@@ -23,11 +23,10 @@ from p2ptrain.coordination.pair_exchange import (
     Receipt,
     RequestKind,
     Swap,
-    announce_swap,
     receipt,
     requested,
 )
-from p2ptrain.coordination.pairing import OneWaySchedule, PairSchedule, RandomSchedule
+from p2ptrain.coordination.pairing import PairSchedule
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
@@ -41,7 +40,6 @@ from p2ptrain.strategies.gossip.different_data import DifferentData
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.lineage import Youth, is_junior
 from p2ptrain.strategies.gossip.memory import Memory
-from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
 from p2ptrain.strategies.gossip.race.hint import RateHint
 from p2ptrain.strategies.gossip.race.opening import Opening
 from p2ptrain.strategies.gossip.race.team import Standing
@@ -52,7 +50,7 @@ FAILURES_MAX = 3
 
 _POLL_S = 0.5
 
-MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took, Receipt, Standing)
+MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Receipt, Standing)
 
 
 def build(config: Config) -> Strategy | Opening:
@@ -68,16 +66,12 @@ class Strategy:
         self._own = Progress()
         self._hint = RateHint()
         self._turns = PairSchedule()
-        self._is_push_sum = config.mode == "push_sum"
-        self._exchange = Exchange(
-            config.ask_again_s, config.timeout_s, announce_push if self._is_push_sum else announce_swap
-        )
-        self._push_sum = PushSum(config.ask_again_s, config.timeout_s)
+        self._exchange = Exchange(config.ask_again_s, config.timeout_s)
         self._catch_up, self._youth = CatchUp(), Youth()
         self._timing: ExchangeTimer | None = None
         self._has_averaged = self._is_waiting = False
         self._different: DifferentData | None = None
-        age = Staleness(AHEAD_ROUNDS * config.round_steps, config.alike_from)
+        age = Staleness(AHEAD_ROUNDS * config.round_steps)
         slow = SlowWeights(config.outer, config.b, config.g)
         self._averaging = Averaging(slow, age, config.fragments, config.exchanges)
         self._verdict, self._ending = Verdict(config, self._averaging), Ending(config)
@@ -89,15 +83,11 @@ class Strategy:
         self._ending.began = ctx.now
         self._timing = ExchangeTimer() if self._config.is_paced and manifest.formation == "static" else None
         self._catch_up.may_join = ready.step == self._own.discarded
-        if self._config.partners == "random":
-            self._turns = RandomSchedule(ctx.rng)
-        elif self._is_push_sum:
-            self._turns = OneWaySchedule()
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
             self._own.restore(ctx, memory.keep, memory.lr_scale)
             averaging.mixing, averaging.age.offset = memory.mixing, memory.older
-            self._push_sum.mass.now, self._has_averaged = memory.mass, memory.has_averaged
+            self._has_averaged = memory.has_averaged
         begun = averaging.start(
             manifest.seed, ready.numbers, self._turn_at(manifest.steps or ctx.count.planned)
         )
@@ -122,12 +112,11 @@ class Strategy:
         return self._own.choose_scale(lr_scale) if self._phase is Phase.RUN else []
 
     def memory(self) -> bytes:
-        aside = self._exchange.meeting.mass if self._exchange.meeting else 0.0
-        mass, averaging = self._push_sum.mass.now + aside, self._averaging
-        own, offset = self._own, averaging.age.offset
-        return msgspec.msgpack.encode(
-            Memory(own.keep.offer, averaging.mixing, mass, offset, own.lr_scale, self._has_averaged)
+        own, averaging = self._own, self._averaging
+        memory = Memory(
+            own.keep.offer, averaging.mixing, averaging.age.offset, own.lr_scale, self._has_averaged
         )
+        return msgspec.msgpack.encode(memory)
 
     def activity(self) -> str:
         if self._exchange.meeting is not None:
@@ -168,24 +157,18 @@ class Strategy:
     def _on_evaluated(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         if event.tag in ("own", "common"):
             return self._on_own_loss(ctx, event)
-        for exchange in (self._exchange, self._push_sum.incoming):
-            if event.tag == exchange.tag("mix"):
-                return self._on_mixture(ctx, exchange, event)
-        return []
+        return self._on_mixture(ctx, event) if event.tag == self._exchange.tag("mix") else []
 
     def _forward(self, ctx: Context, event: Event) -> list[Effect]:
-        """Pass an event to the exchanges in progress."""
-        effects: list[Effect] = []
-        for exchange in (self._exchange, self._push_sum.incoming):
-            outcome = exchange.handle(ctx, event)
-            effects += outcome if isinstance(outcome, list) else self._fail(ctx, exchange, outcome.why)
-        return effects
+        """Pass an event to the exchange in progress."""
+        outcome = self._exchange.handle(ctx, event)
+        return outcome if isinstance(outcome, list) else self._fail(ctx, outcome.why)
 
     def _on_message(self, ctx: Context, sender: PeerId, message: Message) -> list[Effect]:
         match message:
-            case Swap() if not self._is_push_sum:
+            case Swap():
                 return self._on_swap(ctx, sender, message)
-            case Answer() if not self._is_push_sum and self._exchange.is_with(sender, message.number):
+            case Answer() if self._exchange.is_with(sender, message.number):
                 return self._exchange.answer(ctx, offer_of(message), message.age)
             case Busy() if self._exchange.is_with(sender, message.number):
                 return self._on_busy(ctx, sender, message)
@@ -194,10 +177,6 @@ class Strategy:
                 if self._timing is not None:
                     self._timing.on_uploaded(sender, lent_s)
                 return []
-            case Give() if self._is_push_sum:
-                return self._on_give(ctx, sender, message)
-            case Took() if self._is_push_sum:
-                return self._on_took(ctx, sender, message)
             case _:
                 return []
 
@@ -282,9 +261,7 @@ class Strategy:
         """Continue from replaced weights. An exchange in progress would move them a second time."""
         effects = self._averaging.jump(self._own.step, age)
         effects += self._different.on_new_weights() if self._different else []
-        for exchange in (self._exchange, self._push_sum.incoming):
-            effects += self._fail(ctx, exchange, "weights were replaced")
-        return effects
+        return [*effects, *self._fail(ctx, "weights were replaced")]
 
     # -- pairing -----------------------------------------------------------------------------------
 
@@ -314,24 +291,23 @@ class Strategy:
             turns.end()
             return self._next_exchange(ctx)
         partner = turns.partner(members, ctx.me, lambda p: self._is_fit(ctx, p), FAILURES_MAX)
-        if partner is None or (self._is_push_sum and not self._push_sum.mass.is_enough(at_end=waits)):
+        if partner is None:
             return [SetTimer("turn", 0.5)] if waits else []
-        mass = self._push_sum.mass.set_aside() if self._is_push_sum else 0.0
-        return self._request(ctx, partner, turns.now, mass)
+        return self._request(ctx, partner, turns.now)
 
-    def _request(self, ctx: Context, partner: PeerId, turn: int, mass: float = 0.0) -> list[Effect]:
-        meeting = Meeting(partner, self._exchange.next_number, turn, True, ctx.now, mass=mass)
+    def _request(self, ctx: Context, partner: PeerId, turn: int) -> list[Effect]:
+        meeting = Meeting(partner, self._exchange.next_number, turn, True, ctx.now)
         if self._is_paced and not self._verdict.needs_whole(ctx):
             meeting.is_fragment = slow_line.asks_fragment(ctx, partner, self._exchange.usual_s)
-        return self._meet(ctx, self._exchange, meeting)
+        return self._meet(ctx, meeting)
 
     def _is_fit(self, ctx: Context, peer: PeerId) -> bool:
-        """Return whether to pick a peer. Mass sent to a peer that all others reject would be lost."""
-        welcome = not self._is_push_sum or self._averaging.mixing.welcomes(peer_text(peer))
+        """Return whether to pick a peer."""
         is_ready = self._timing is None or self._timing.may_ask(ctx.now, peer)
-        if self._different is not None:
-            welcome = self._different.wants(ctx, peer, trains=self._phase is Phase.RUN)
-        return welcome and is_ready and ctx.is_trusted_partner(peer)
+        is_wanted = self._different is None or self._different.wants(
+            ctx, peer, trains=self._phase is Phase.RUN
+        )
+        return is_wanted and is_ready and ctx.is_trusted_partner(peer)
 
     def _on_swap(self, ctx: Context, sender: PeerId, swap: Swap) -> list[Effect]:
         request = requested(ctx.now, sender, swap)
@@ -355,12 +331,12 @@ class Strategy:
         if kind is RequestKind.NEW and swap.is_fragment and self._is_paced and self._verdict.needs_whole(ctx):
             return self._request(ctx, sender, swap.turn)  # the requests cross, and this one wins
         if kind is RequestKind.NEW or not self._averaging.has_same_snapshot(before, self._exchange.turn):
-            return self._meet(ctx, self._exchange, request)
+            return self._meet(ctx, request)
         return self._exchange.show(ctx)
 
     def _on_busy(self, ctx: Context, sender: PeerId, busy: Busy) -> list[Effect]:
         if self._timing is None or not busy.wait_s:
-            return self._fail(ctx, self._exchange, "busy")
+            return self._fail(ctx, "busy")
         self._timing.on_busy(ctx.now, sender, busy.wait_s)
         self._exchange.end(ctx, succeeded=False)
         return self._next_exchange(ctx)
@@ -378,44 +354,23 @@ class Strategy:
         age = self._averaging.age.at(self._own.step)
         return [Send(sender, Answer(swap.number, offer.blob, offer.size_bytes, age))]
 
-    def _on_give(self, ctx: Context, sender: PeerId, give: Give) -> list[Effect]:
-        if self._phase is Phase.DONE:
-            age = self._averaging.age.at(self._own.step)
-            return self._push_sum.give_result(sender, give, self._own.keep.offer, age)
-        self._on_peer_turn(ctx, give.turn)
-        push = self._push_sum.on_give(ctx, sender, give)
-        return self._meet(ctx, self._push_sum.incoming, push) if isinstance(push, Meeting) else push
-
-    def _on_took(self, ctx: Context, sender: PeerId, took: Took) -> list[Effect]:
-        if not self._exchange.is_with(sender, took.number):
-            self._push_sum.mass.on_late(sender, took.number, took.mass)
-            return []
-        meeting = self._exchange.end(ctx, succeeded=took.mass > 0)
-        self._push_sum.mass.settle(meeting.mass if meeting else 0.0, took.mass)
-        self._turns.end()
-        return [Note("given", {"peer": short(sender), "mass": took.mass}), *self._next_exchange(ctx)]
-
     # -- averaging ---------------------------------------------------------------------------------
 
-    def _meet(self, ctx: Context, exchange: Exchange, meeting: Meeting) -> list[Effect]:
+    def _meet(self, ctx: Context, meeting: Meeting) -> list[Effect]:
         """Start an exchange by taking a snapshot."""
-        timer, tag = exchange.begin(meeting), exchange.tag("swap")
+        timer, tag = self._exchange.begin(meeting), self._exchange.tag("swap")
         meeting.age = self._averaging.age.at(self._own.step)
         self._averaging.is_fragment = meeting.is_fragment
-        if meeting.publishes:
-            codec = "int8" if ctx.manifest.codec == AUTO else None  # also for a lone member's first partner
-            return [*self._averaging.write(tag, meeting.turn, codec), *timer]
-        return [*self._averaging.keep(tag), *timer, *exchange.show(ctx)]
+        codec = "int8" if ctx.manifest.codec == AUTO else None  # also for a lone member's first partner
+        return [*self._averaging.write(tag, meeting.turn, codec), *timer]
 
     def _on_fetched(self, ctx: Context, event: inputs.Fetched) -> list[Effect]:
-        for exchange in (self._exchange, self._push_sum.incoming):
-            if exchange.meeting is not None and exchange.is_complete(event.blob):
-                return self._measure(ctx, exchange, exchange.meeting, quick=self._timing is not None)
-        return []
+        meeting = self._exchange.meeting
+        if meeting is None or not self._exchange.is_complete(event.blob):
+            return []
+        return self._measure(ctx, meeting, quick=self._timing is not None)
 
-    def _measure(
-        self, ctx: Context, exchange: Exchange, meeting: Meeting, *, quick: bool = False
-    ) -> list[Effect]:
+    def _measure(self, ctx: Context, meeting: Meeting, *, quick: bool = False) -> list[Effect]:
         meeting.suspend_timeout()
         # A fixed interval is the plain algorithm, and the final averaging must end with equal weights.
         is_plain = self._timing is None or self._phase is Phase.CONSENSUS
@@ -423,22 +378,20 @@ class Strategy:
         ratio = self._averaging.age.ratio(meeting.age, meeting.their_age)
         if self._different is not None:
             ratio = self._different.ratio(ctx, meeting)
-        meeting.share = (
-            self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
-        )
+        meeting.share = ratio / (1 + ratio)
         if self._different is not None:
-            return self._averaging.measure_way(exchange.tag("mix"), meeting, different_data.EXAMPLES)
-        return self._verdict.measure(ctx, exchange.tag("mix"), meeting, self._own.step, quick=quick)
+            return self._averaging.measure_way(self._exchange.tag("mix"), meeting, different_data.EXAMPLES)
+        return self._verdict.measure(ctx, self._exchange.tag("mix"), meeting, self._own.step, quick=quick)
 
-    def _on_mixture(self, ctx: Context, exchange: Exchange, event: inputs.Evaluated) -> list[Effect]:
+    def _on_mixture(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         """Move towards an accepted mixture. If it is rejected, consider adopting the partner's weights."""
-        meeting, averaging = exchange.meeting, self._averaging
+        meeting, averaging = self._exchange.meeting, self._averaging
         if meeting is None or meeting.theirs is None or not meeting.is_prepared or meeting.share <= 0:
             return []
         if self._different is not None:
-            return self._move_clipped(ctx, exchange, meeting, event)
+            return self._move_clipped(ctx, meeting, event)
         if averaging.is_in_doubt(meeting, event):
-            return self._measure(ctx, exchange, meeting)
+            return self._measure(ctx, meeting)
         step, examples = self._own.step, self._config.examples(ctx)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
         is_young = self._is_paced and self._youth.lasts(ctx, step - self._own.discarded, meeting.age)
@@ -459,13 +412,10 @@ class Strategy:
             if averaging.moves_all(meeting.turn) and not is_stale:
                 like = meeting.mine if is_young and is_junior(ctx, meeting) else None
                 check = self._catch_up.measure(meeting.theirs, examples, meeting.their_age, like)
-            return [*notes, *check, *self._end(ctx, exchange)]
+            return [*notes, *check, *self._end(ctx)]
         share, replies = averaging.usual_share(meeting, event), list[Effect]()
         if self._phase is not Phase.RUN and self._verdict.spoils_result(ctx, meeting, event):
             share = 0.0
-        if self._is_push_sum:
-            part, took = self._push_sum.accept_mass(meeting, share * meeting.share)
-            share, replies = part / meeting.share, [took]
         # With own texts, half-trained weights would be refused, so a smaller lead is worth adopting.
         ahead = averaging.age.at(step) + TEXT_APART if ctx.manifest.traits.pretrains else self._far_ahead
         may_adopt = (self._catch_up.may_join or is_young) and not meeting.is_fragment
@@ -476,11 +426,9 @@ class Strategy:
         ctx.pacing.outcomes.on_merged()
         ctx.board.average = LastAverage(ctx.now, meeting.partner, event.losses[0], event.losses[-1])
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
-        return [*averaging.move(meeting, share), note, *replies, *self._end(ctx, exchange, succeeded=True)]
+        return [*averaging.move(meeting, share), note, *replies, *self._end(ctx, succeeded=True)]
 
-    def _move_clipped(
-        self, ctx: Context, exchange: Exchange, meeting: Meeting, event: inputs.Evaluated
-    ) -> list[Effect]:
+    def _move_clipped(self, ctx: Context, meeting: Meeting, event: inputs.Evaluated) -> list[Effect]:
         """Move towards the mixture as far as its distance allows, whatever its loss is here."""
         assert self._different is not None
         trains = self._phase is Phase.RUN
@@ -492,28 +440,21 @@ class Strategy:
             ctx.board.average = LastAverage(ctx.now, meeting.partner, event.losses[0], event.losses[-1])
         if not trains and ctx.scores.has_mixed and ctx.still_trains(meeting.partner):
             scale = 0.0  # or the partner's last steps would draw both to its data
-        if is_used and self._is_push_sum:
-            part, took = self._push_sum.accept_mass(meeting, scale * meeting.share)
-            scale = part / meeting.share
-            effects.append(took)
         self._has_averaged |= is_used
         ctx.pacing.outcomes.on_judged(meeting.partner, self._own.step, (), is_used=is_used)
         effects += self._different.move(ctx, meeting, scale)
         effects += self._different.score(ctx, meeting, scale if trains else 0.0, self._config.report_s)
-        effects += self._end(ctx, exchange, succeeded=is_used)
+        effects += self._end(ctx, succeeded=is_used)
         return [*effects, SetTimer("steps", 0.0)] if self._is_waiting else effects
 
-    def _end(self, ctx: Context, exchange: Exchange, *, succeeded: bool = False) -> list[Effect]:
+    def _end(self, ctx: Context, *, succeeded: bool = False) -> list[Effect]:
         """End an exchange that was completed or rejected."""
-        meeting = exchange.end(ctx, succeeded=succeeded)
+        meeting = self._exchange.end(ctx, succeeded=succeeded)
         if meeting is None:
             return []
         ctx.pacing.budget.spend(ctx.now, meeting.mine_bytes)
         if succeeded and self._phase is Phase.CONSENSUS:
             self._ending.on_averaged(meeting.partner, self._own.keep.offer)
-        if self._is_push_sum:
-            refused = [] if succeeded else [self._push_sum.accept_mass(meeting, 0.0)[1]]
-            return [*refused, *self._wake()]
         sent = receipt(meeting, Outcome.USED if succeeded else Outcome.REFUSED)
         if self._timing is not None and self._phase is Phase.RUN:
             self._timing.on_met(ctx, meeting)
@@ -524,18 +465,14 @@ class Strategy:
             self._turns.meet(ctx.membership.trainers, ctx.me, meeting.partner, meeting.turn)
         return [*sent, *self._next_exchange(ctx)]
 
-    def _fail(self, ctx: Context, exchange: Exchange, why: str) -> list[Effect]:
+    def _fail(self, ctx: Context, why: str) -> list[Effect]:
         """Retry when a busy partner should be free, and eventually try another."""
-        meeting = exchange.end(ctx, succeeded=False)
+        meeting = self._exchange.end(ctx, succeeded=False)
         if meeting is None:
             return []
         note = Note("exchange_failed", {"peer": short(meeting.partner), "reason": why})
-        if exchange is self._push_sum.incoming:
-            return [note, Send(meeting.partner, Busy(meeting.number)), *self._wake()]
-        if self._is_push_sum:
-            self._push_sum.mass.give_up(meeting.partner, meeting.number, meeting.mass)
         again = self._turns.fail() <= 2 * FAILURES_MAX or self._phase is Phase.CONSENSUS
-        wait_s = ctx.rng.uniform(0.25, 0.75) * exchange.usual_s / meeting.fragments
+        wait_s = ctx.rng.uniform(0.25, 0.75) * self._exchange.usual_s / meeting.fragments
         sent = receipt(meeting, Outcome.NOT_RECEIVED) if why == DOWNLOAD_FAILED else []
         return [note, *sent, *([SetTimer("turn", wait_s)] if again else [])]
 
@@ -564,7 +501,7 @@ class Strategy:
             if self._ending.is_waiting(ctx) or (ctx.count.planned and self._catch_up.is_busy):
                 return [*result, SetTimer("turn", 0.5)]
             self._begin_consensus(ctx)
-        if self._phase is not Phase.CONSENSUS or self._exchange.meeting or self._push_sum.incoming.meeting:
+        if self._phase is not Phase.CONSENSUS or self._exchange.meeting:
             return []
         if not self._ending.may_try(ctx) or self._turns.due <= 0:
             self._phase = PHASES[self._phase, "averaged often enough"]

@@ -14,6 +14,9 @@ from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Config, Lead, Result
 from p2ptrain.strategies.layerwise.rounds import BlockRounds, BlockScheduler, RoundStage
 
+PATIENCE_S = 10.0
+"""A coordinator is replaced after this much silence, or twice the usual wait (guess)."""
+
 
 class BlockCoordinator:
     """A member's coordinator role. It also sends assignments to its own node.
@@ -24,7 +27,7 @@ class BlockCoordinator:
     def __init__(
         self, config: Config, layers: tuple[Layer, ...], parts: int, own: Progress, newest: NewestWeights
     ) -> None:
-        self.election = Leadership(Patience(config.patience_s, 3 * config.patience_s, 2), self.close)
+        self.election = Leadership(Patience(PATIENCE_S, 3 * PATIENCE_S, 2), self.close)
         self._config, self._layers, self._own, self._newest = config, layers, own, newest
         self._scheduler = BlockScheduler(config, layers, parts)
         self._rounds: BlockRounds | None = None

@@ -6,7 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2ptrain.coordination.layer_blocks import BlockConfig
-from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
+from p2ptrain.coordination.setting_types import Share
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
 
 STEPS_MIN, STEPS_MAX = 16, 64
@@ -35,10 +35,6 @@ class Config(BlockConfig, frozen=True, kw_only=True):
     turns: peers rotate to the next block after this many rounds, so that it sees all the data. 0 means 4 if
         the data are partitioned, and otherwise never, because rotating then only hurts (measured).
     quorum: the share of layers that must be back at the deadline.
-    replicas: results that are averaged per block; further ones are backups (guess).
-    wait_s: how long a peer waits for others before it trains alone (guess).
-    patience_s: a coordinator is replaced after this much silence, or twice the usual wait (guess).
-    deadline_s: the deadline of a round until round times have been measured (guess).
     """
 
     mode: LossMode = LossMode.LOCAL
@@ -46,10 +42,6 @@ class Config(BlockConfig, frozen=True, kw_only=True):
     group: Annotated[int, Meta(ge=0)] = 0
     turns: Annotated[int, Meta(ge=0)] = 0
     quorum: Share = 0.75
-    replicas: PositiveInt = 4
-    wait_s: NonNegative = 5.0
-    patience_s: Positive = 10.0
-    deadline_s: Positive = 60.0
 
 
 class Lead(Message, frozen=True):

@@ -11,6 +11,7 @@ from enum import Enum, auto
 from statistics import median
 
 from p2ptrain.coordination.bookkeeping import offer_of, remember
+from p2ptrain.coordination.claims import TOLERANCE
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import LONGEST_S, AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue
@@ -57,6 +58,12 @@ FEW = 4
 REMEMBERED = 64
 """Step times that are remembered (guess)."""
 
+REPLICAS = 4
+"""The results that are averaged for a block; further ones are backups (guess)."""
+
+FIRST_DEADLINE_S = 60.0
+"""That of a round, until round times have been measured (guess)."""
+
 
 class BlockScheduler:
     """Decides each worker's block and steps. The data are split into `parts`."""
@@ -66,7 +73,7 @@ class BlockScheduler:
         self._group, self._steps = config.group, config.round_steps
         self._is_local = config.mode is LossMode.LOCAL
         self._turns = config.turns or (TURNS if parts > 1 else NEVER)
-        times = AdaptiveDeadline(config.ask_again_s, LONGEST_S, first_s=config.deadline_s)
+        times = AdaptiveDeadline(config.ask_again_s, LONGEST_S, first_s=FIRST_DEADLINE_S)
         self.barrier = Barrier(times, config.quorum, misses_max=1, few=FEW)
         self.barrier.plan(STEPS_MIN)
         self._overheads: deque[Seconds] = deque(maxlen=REMEMBERED)
@@ -261,7 +268,7 @@ class BlockRounds:
         self._scheduler.on_result(part.author, ctx.now, part.steps, seconds)
         if part.author == ctx.me:
             return [*self._merge.add(part), *self._try_merge(ctx)]
-        if sum(part.block[0] in range(*one.block) for one in self._requested) >= self._config.replicas:
+        if sum(part.block[0] in range(*one.block) for one in self._requested) >= REPLICAS:
             self._backups.append(part)
             return self._try_merge(ctx)
         self._requested.append(part)
@@ -298,7 +305,7 @@ class BlockRounds:
             self.newest.offer,
             search=self._config.mode is LossMode.GLOBAL,
             examples=self._config.examples,
-            tolerance=self._config.tolerance,
+            tolerance=TOLERANCE,
         )
 
     def _use_backup(self, ctx: Context, lost: BlockUpdate) -> list[Effect]:

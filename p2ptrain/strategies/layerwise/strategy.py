@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
 from p2ptrain.coordination.bookkeeping import deliver_own
+from p2ptrain.coordination.claims import TOLERANCE
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import Cooldown, FailureDetector
 from p2ptrain.coordination.finalisation import Finalisation
@@ -29,6 +30,9 @@ ALONE_STEPS = 50
 
 MESSAGES: tuple[type[Message], ...] = (Lead, Here, Assign, Result)
 
+COMPANY_S = 5.0
+"""How long a peer waits for others before it trains alone (guess)."""
+
 
 class Memory(Struct, frozen=True):
     """State that survives a restart."""
@@ -45,7 +49,7 @@ class Strategy:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._own = Progress()
-        self._finalisation = Finalisation(config.settle_s, config.tolerance)
+        self._finalisation = Finalisation(config.settle_s, TOLERANCE, shares_weights=True)
         self._latest = (0, 0)
         self._cooldown, self._company = Cooldown(), FailureDetector()
         self._build((), 1)
@@ -221,7 +225,7 @@ class Strategy:
             worker.advance(STEPS_DONE)
             return self._own.evaluate("last")
         if not peers:
-            waits = ctx.expects_others() and not self._company.is_silent(ctx.now, 1, self._config.wait_s)
+            waits = ctx.expects_others() and not self._company.is_silent(ctx.now, 1, COMPANY_S)
             return [] if waits else self._train_alone(ctx)
         return self._ask(ctx)
 

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
 from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim, offer_of
-from p2ptrain.coordination.claims import is_acceptable
+from p2ptrain.coordination.claims import TOLERANCE, is_acceptable
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.global_weights import NewestWeights
 from p2ptrain.coordination.layer_blocks import ranges_of
@@ -162,7 +162,7 @@ class BlockWorker:
         loss, error = event.losses[0], event.errors[0]
         known = self.newest.weights.loss if self.newest.weights else math.inf
         claimed = work.assign.loss
-        if is_acceptable(loss, error, claimed, known, self._config.tolerance):
+        if is_acceptable(loss, error, claimed, known, TOLERANCE):
             self._checked = work.assign.blob
             return self._accept(ctx, work, loss)
         charged = ctx.blame(work.author, describe_claim(claimed, loss), loss)

@@ -201,7 +201,7 @@ class ShardServer:
         late = served.version - request.version
         if self._config.is_sync or late < 0:
             return late != 0
-        return late > (self._config.staleness or 2 * self._workers(ctx))
+        return late > 2 * self._workers(ctx)
 
     def _note_arrival(self, ctx: Context, served: ServedShard, request: ShardRequest) -> None:
         """Record how long after the first delta of its version this one arrived."""

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import copy_to, offer_of
+from p2ptrain.coordination.claims import TOLERANCE
 from p2ptrain.coordination.contract import Context, Event, Learned, PeerMessage, fetch_s
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.robust_mixing import RobustMixing
@@ -66,8 +67,10 @@ class Memory(Struct, frozen=True):
 class Strategy(BaseStrategy[Phase]):
     """A worker that may also serve shards."""
 
+    shares_weights = True
+
     def __init__(self, config: Config) -> None:
-        super().__init__(PHASES, Phase.TRAIN, config.settle_s, config.tolerance)
+        super().__init__(PHASES, Phase.TRAIN, config.settle_s, TOLERANCE)
         self._config = config
         self._stragglers = Stragglers()
         self._downloads: DownloadQueue[Any] = DownloadQueue()

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import offer_of, offered
+from p2ptrain.coordination.claims import TOLERANCE
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue
@@ -146,7 +147,7 @@ class PipelineCoordinator(Planner[Round, Ready]):
             self._base,
             search=False,
             examples=self._config.examples,
-            tolerance=self._config.tolerance,
+            tolerance=TOLERANCE,
         )
         return [*effects, *self._merge.begin()]
 

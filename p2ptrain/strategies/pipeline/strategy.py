@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
-from p2ptrain.coordination.claims import is_within
+from p2ptrain.coordination.claims import TOLERANCE, is_within
 from p2ptrain.coordination.contract import Context, Event, PeerMessage, fetch_s
 from p2ptrain.coordination.deadlines import FailureDetector, Rendezvous
 from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
@@ -69,8 +69,10 @@ PHASES: dict[tuple[Phase, str], Phase] = {
 class Strategy(BaseStrategy[Phase]):
     """A pipeline stage that also coordinates when elected."""
 
+    shares_weights = True
+
     def __init__(self, config: Config) -> None:
-        super().__init__(PHASES, Phase.ASK, config.settle_s, config.tolerance)
+        super().__init__(PHASES, Phase.ASK, config.settle_s, TOLERANCE)
         self._config = config
         self._layers: tuple[inputs.Layer, ...] = ()
         self._link = CoordinatorLink(config, self._layers)

@@ -35,7 +35,7 @@ ROUTINE_EVENTS = ("exchange_failed", "refused", "saved", "shared", "members_expi
 """These events are too frequent or too technical for the overview."""
 
 EXCHANGE_EVENTS = (
-    "averaged", "given", "moved", "chain_begun", "chain_met", "chain_broken", "joined", "round", "applied",
+    "averaged", "moved", "chain_begun", "chain_met", "chain_broken", "joined", "round", "applied",
     "pulled", "caught_up", "adopted", "checked",
 )  # fmt: skip
 """These events are summarised without their figures, which remain in the log."""

@@ -1,10 +1,8 @@
 """Pairing schedules."""
 
-from random import Random
-
 import pytest
 
-from p2ptrain.coordination.pairing import AHEAD_MAX, OneWaySchedule, PairSchedule, RandomSchedule, partner_of
+from p2ptrain.coordination.pairing import AHEAD_MAX, PairSchedule, partner_of
 from p2ptrain.protocol.types import PeerId
 from tests.helpers import peer
 
@@ -98,36 +96,3 @@ def test_only_those_ahead_wait() -> None:
     turns = PairSchedule()
     turns.begin(10, 3)
     assert [turns.reaches(turn) for turn in (9, 10, 11, 12, 13)] == [False, False, True, True, False]
-
-
-@pytest.mark.parametrize("count", [2, 5, 12, 16])
-def test_one_way_schedules_reach_every_member_once(count: int) -> None:
-    them = members(count)
-    for turn in range(20):
-        addressed = []
-        for me in them:
-            circle = OneWaySchedule()
-            circle.begin(turn, 1)
-            assert not circle.is_free(them, me)
-            addressed.append(circle.partner(them, me, everyone, 3))
-        assert sorted(who for who in addressed if who) == them
-
-
-def test_random_schedules_reach_all_and_await_none() -> None:
-    them, draws = members(8), RandomSchedule(Random(1))
-    draws.begin(0, 1)
-    assert {draws.partner(them, them[0], everyone, 3) for _ in range(100)} == {*them[1:]}
-    assert not draws.reaches(0)
-    assert not draws.is_free(them, them[0])
-
-
-def test_an_incoming_random_exchange_counts_as_a_turn() -> None:
-    """Otherwise each peer would exchange twice a round."""
-    draws = RandomSchedule(Random(1))
-    draws.meet([], peer(0), peer(1), 0)
-    draws.begin(3, 2)
-    assert draws.due == 1
-    draws.meet([], peer(0), peer(2), 3)
-    assert draws.due == 0
-    draws.begin(5, 2)
-    assert draws.due == 2

@@ -25,7 +25,7 @@ class Side:
 
     def __init__(self, number: int, blobs: ToyBlobs, abg: Numbers, fragments: int) -> None:
         self.learner = ToyLearner(0, number, blobs)
-        self.averaging = Averaging(SlowWeights(*abg), Staleness(200, 0.5), fragments, 1)
+        self.averaging = Averaging(SlowWeights(*abg), Staleness(200), fragments, 1)
         self.do(self.averaging.start(1, SIZE, 0))
         self.meeting = Meeting(peer(number), 1, 0, True, 0.0)
 
@@ -181,8 +181,8 @@ def test_a_comparison_on_few_examples_settles_only_a_clear_case(mixed, error, is
     assert side.averaging.is_in_doubt(side.meeting, event) is is_open
 
 
-def age(alike_from: float = 0.5) -> Staleness:
-    return Staleness(200, alike_from)
+def age() -> Staleness:
+    return Staleness(200)
 
 
 @pytest.mark.parametrize(("own", "theirs"), [(0, 0), (0, 200), (150, 350), (1000, 2000), (2000, 1000)])
@@ -200,10 +200,6 @@ def test_age_weighting_is_symmetric(own: int, theirs: int, ratio: float) -> None
 def test_the_age_ratio_is_capped(theirs: int) -> None:
     assert age().ratio(0, theirs) == RATIO_MAX
     assert age().ratio(theirs, 0) == 1 / RATIO_MAX
-
-
-def test_age_weighting_can_be_disabled() -> None:
-    assert age(0.0).ratio(0, 10**6) == 1.0
 
 
 def test_a_mixture_is_as_old_as_the_mean() -> None:

@@ -14,15 +14,17 @@ from tests.strategy_helpers import FakeContext
 LEAST_S, WAIT_S = 2.0, 20.0
 TERM = 3
 
+RING_MEMBERS = "p2ptrain.strategies.allreduce.coordinator.RING_MEMBERS"
+
 
 class Bench:
     """A coordinator and members, by number."""
 
-    def __init__(self, count: int, ring_max: int = 16) -> None:
+    def __init__(self, count: int) -> None:
         self.ctx = FakeContext(0, range(count), now=100.0)
         self.training = [peer(number) for number in range(count)]
         self.times = AdaptiveDeadline(LEAST_S, WAIT_S)
-        self.planner = RingPlanner(Config(ring_max=ring_max), self.times)
+        self.planner = RingPlanner(Config(), self.times)
         self.numbers = dict.fromkeys(range(count), 0)
 
     def ready(self, *members: int, turn: int = 0, **said: object) -> list[Send]:
@@ -107,8 +109,9 @@ def test_a_silent_member_is_not_awaited() -> None:
     assert bench.form() == [[0, 1, 3]]
 
 
-def test_blaming_a_member_of_another_ring_has_no_effect() -> None:
-    bench = Bench(4, ring_max=2)
+def test_blaming_a_member_of_another_ring_has_no_effect(monkeypatch) -> None:
+    monkeypatch.setattr(RING_MEMBERS, 2)
+    bench = Bench(4)
     bench.ready(0, 1, 2, 3)
     bench.form()
     (mine,) = [ring for ring in bench.rings if peer(0) in ring.group]
@@ -144,8 +147,9 @@ def test_a_member_that_avoids_all_ends_alone() -> None:
 
 
 @pytest.mark.parametrize(("count", "sizes"), [(9, [3, 3, 3]), (5, [2, 3]), (4, [4]), (1, [1])])
-def test_too_many_for_one_ring_form_several_of_equal_size(count: int, sizes: list[int]) -> None:
-    bench = Bench(count, ring_max=4)
+def test_too_many_for_one_ring_form_several_of_equal_size(count: int, sizes: list[int], monkeypatch) -> None:
+    monkeypatch.setattr(RING_MEMBERS, 4)
+    bench = Bench(count)
     bench.ready(*range(count))
     assert sorted(map(len, bench.form())) == sizes
 

@@ -6,6 +6,7 @@ GET /account    -> a `Past` as msgpack
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from types import NoneType
 from typing import Annotated
 
 from aiohttp import web
@@ -15,25 +16,18 @@ from p2ptrain.control.run import Member, RunPoint, RunRollback, Stage
 from p2ptrain.daemon.reporting.run_summary.curve import ROLLBACKS_MAX
 from p2ptrain.daemon.reporting.run_summary.roster import AWAY_MAX
 from p2ptrain.net.admission.state_gossip import GossipTransport
-from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.reach.client import ask, reply_with
+from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
-from p2ptrain.protocol.messages import decode
-from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
-PATH = "/account"
-BYTES_MAX = 512 * limits.KIB
 POINTS_MAX = 2048
 
 AGAIN_S: Seconds = 1800.0
 """A node sees for itself what happens while it is connected."""
 
 RETRY_S: Seconds = 60.0
-REQUESTS_PER_S = 0.05
-REQUESTS_AT_ONCE = 4
 
 
 class Past(Struct, frozen=True, array_like=True):
@@ -45,15 +39,17 @@ class Past(Struct, frozen=True, array_like=True):
     away: Annotated[tuple[Member, ...], Meta(max_length=AWAY_MAX)]
 
 
+ACCOUNT = Endpoint("/account", NoneType, Past, 512 * limits.KIB, per_s=0.05, at_once=4)
+
+
 class Exchange:
     def __init__(self, transport: GossipTransport, own: Callable[[], Past]) -> None:
         self._transport = transport
         self._own = own
         self._due: dict[PeerId, Seconds] = {}
-        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_AT_ONCE, limits.PEERS_MAX)
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.get(PATH, self._serve)]
+        return [ACCOUNT.route(lambda *_: self._own())]
 
     async def fetch(self, sources: Sequence[PeerId], stage: int) -> tuple[PeerId, Past] | None:
         """Ask the first of these neighbours that is new or due, if any."""
@@ -63,14 +59,9 @@ class Exchange:
             return None
         self._due[peer] = loop_time() + RETRY_S
         with suppress(UnreachableError, RemoteProtocolError):
-            reply = await ask(self._transport, "GET", peer, PATH, bytes_max=BYTES_MAX)
-            past = decode(reply.body, Past) if reply.status == 200 else None
+            past = await ACCOUNT.ask(self._transport, peer, None)
             if past is not None and any(one.stage == stage for one in past.curve):
                 self._due[peer] = loop_time() + AGAIN_S
             if past is not None and past.stage == stage:
                 return peer, past
         return None
-
-    async def _serve(self, request: web.Request) -> web.Response:
-        throttle(self._rates, request)
-        return reply_with(self._own())

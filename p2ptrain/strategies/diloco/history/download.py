@@ -104,7 +104,7 @@ class SnapshotDownload:
 
     @property
     def _is_wary(self) -> bool:
-        return self._member.ctx.now - self._member.common_rise_at < WARY_S
+        return self._member.ctx.now - self._member.health.common_rise_at < WARY_S
 
     def cancel(self) -> None:
         self._then = None
@@ -177,7 +177,7 @@ class SnapshotDownload:
 
         The slot is borrowed from `Progress`, so its evaluation must be requested at once.
         """
-        self._member.has_borrowed_slot = True
+        self._member.borrow_slot()
         self._member.out.ask(ReadShared("", SNAPSHOT, next(iter(parts), None), parts), Combined, then)
 
     def _on_own(self, reply: Evaluated | None) -> None:

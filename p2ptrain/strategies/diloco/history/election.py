@@ -229,7 +229,7 @@ class Election:
         self.servers = sorted(known, key=lambda peer: not member.rank(peer))[:FAN_OUT]
         in_rounds = (
             member.history.latest.members
-            if member.history.latest and member.added_at >= self._sought_at
+            if member.history.latest and member.rounds.added_at >= self._sought_at
             else ()
         )
         self.unmet = [peer for peer in self.unmet if peer not in self._answered and peer not in in_rounds]

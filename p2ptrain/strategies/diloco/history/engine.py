@@ -123,12 +123,9 @@ class Engine:
 
     def start(self, memory: HistoryMemory | None) -> None:
         member = self.member
-        member.since = [member.work.samples] * member.fragments
+        member.sent.count_from(member.work.samples, member.fragments)
         if memory is not None and len(memory.since) == member.fragments:
-            member.since = memory.since
-            member.followed = memory.followed
-            member.moved = memory.moved
-            member.lost = memory.lost
+            member.sent.resume(memory.since, memory.followed, memory.moved, memory.lost)
             self._best = memory.best
         if memory is not None and memory.reading is not None:
             self._reading.resume(memory.reading)
@@ -159,10 +156,10 @@ class Engine:
                 break
             records.append(record)
         return HistoryMemory(
-            member.since,
-            member.followed,
-            member.moved,
-            member.lost,
+            member.sent.since,
+            member.sent.followed,
+            member.sent.moved,
+            member.sent.lost,
             records[::-1],
             self._best,
             self._reading.memory(),
@@ -184,10 +181,13 @@ class Engine:
                 self._ctx.board.snapshot = self._answers.newest_snapshot()
             case _ if event is not None:
                 self._out.deliver(event)
+        was_resting = self.following.state is State.RESTING
         self._resting.enforce()
+        if was_resting and self.following.state is not State.RESTING:
+            self._ctx.board.warnings = ()
         # Messages to itself are queued, so that no handler runs inside another.
         while True:
-            self._ctx.board.owes = self._hand_over.owes()
+            self._ctx.board.set_owes(self._hand_over.owes())
             if not self._out.own:
                 break
             self._on_peer_message(self._out.own.popleft())
@@ -205,7 +205,7 @@ class Engine:
     @property
     def is_catching_up(self) -> bool:
         """Whether steps would be lost now. Those of a GPU that is being tested are wanted even so."""
-        if self.member.health is Health.PROBATION:
+        if self.member.health.state is Health.PROBATION:
             return self.following.state is not State.RESTING or self._ctx.board.is_leaving
         return self.following.is_outdated or self._ctx.board.is_leaving
 
@@ -357,12 +357,12 @@ class Engine:
             objection = following.object_to(following.other or self._ctx.me, member.label, spoilt_loss)
             good = self._archiver.good_instead(objection, self._ctx.me)
             if good is not None and good.work > self.best_work:
-                member.lost += max(0, held - good.work)
+                member.sent.lose(max(0, held - good.work))
                 return self._archiver.restore(good, self._ctx.me)
             self._archiver.keep_abandoned()
             if following.other is not None:  # until it has had time to roll back
                 following.election.shun(following.other)
-        member.lost += max(0, held - self.best_work)
+        member.sent.lose(max(0, held - self.best_work))
         return following.branch_from(self._best.label, self.best_work)
 
     def count(self) -> None:
@@ -382,8 +382,8 @@ class Engine:
         board.is_shared = record is not None and self._ctx.me in record.members and not member.is_stalled
         board.has_ended = member.has_ended
         too_late = member.local_work if member.has_ended else 0
-        board.lost_steps = int((member.lost + too_late) / member.work.batch)
-        board.gpu_fault = member.fault
+        board.lost_steps = int((member.sent.lost + too_late) / member.work.batch)
+        board.gpu_fault = member.health.fault
         board.is_apart = following.state is State.RESTING
         board.rollbacks = member.catalogue.count
         board.rolled_back_steps = member.catalogue.lost // member.work.batch
@@ -410,7 +410,9 @@ class Engine:
             self._archiver.on_tick()
             self._provisional.on_tick()
         if (following.upstream is not None or following.leader.followers.audience()) and not member.long_work:
-            member.followed = member.work.samples  # the steps during an election fit into the next update
+            member.sent.on_followed(
+                member.work.samples
+            )  # the steps during an election fit into the next update
         self._resting.review()
         if member.is_done:
             self._contributor.hurry()
@@ -454,7 +456,7 @@ class Engine:
             case messages.LossReport():
                 self._archiver.on_loss_report(peer, message)
             case messages.ConfirmRequest() if self.member.rank(peer) and not self.member.serves:
-                self.member.to_confirm = peer, message.work
+                self.member.health.on_confirm_request(peer, message.work)
             case messages.Confirmation():
                 self._provisional.on_confirmation(peer, message)
             case _ if following.state in (State.OPENING, State.RESTING):

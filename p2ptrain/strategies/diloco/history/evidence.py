@@ -112,7 +112,7 @@ def had_time_apart(member: Member, sender: PeerId, offer: SnapshotOffer, signers
     """
     if label_of(offer).descends_from(member.label):
         return False
-    apart_s = member.ctx.now - member.together.get(sender, -math.inf)
+    apart_s = member.ctx.now - member.rounds.together.get(sender, -math.inf)
     unused_s = member.unix_time - member.believed_until
     return needed_s(member, offer, signers) <= min(apart_s, unused_s, APART_MAX_S)
 

@@ -135,14 +135,14 @@ class Leader:
         unserved = len(seats.waiting) * is_crowded(len(members), weighed, followers.keepers)
         pace = pace_of(member, members.values(), servers, 2 * served - unserved, len(slices))
         if len(members) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
-            member.round_s = member.round_s or pace.round_s
+            member.rounds.expect(pace.round_s)
         interval = self._interval(pace, count.effective_members)
         rate, momentum = checks.outer_step(member, count.effective_members, interval)
         has_ended = is_complete and not self.collector.open
         is_keyframe = self.wants_keyframe and not is_final  # the result is not rounded
         self._term = self._term or member.unique_digest()[:8]
         added = checks.added_work(member, tip.round + 1, count.examples)
-        cycle_s = max(pace.round_s, member.round_s) * member.fragments
+        cycle_s = max(pace.round_s, member.rounds.round_s) * member.fragments
         record = Record(
             round=tip.round + 1,
             parent=tip.digest,
@@ -202,7 +202,7 @@ class Leader:
         run_steps = manifest.steps or manifest.swarm_steps / member.advancing(effective_members) or math.inf
         if not pace.step_s:
             return member.rule.interval / run_steps
-        return min(max(0.0, member.round_s) * member.fragments / pace.step_s / run_steps, 1.0)
+        return min(max(0.0, member.rounds.round_s) * member.fragments / pace.step_s / run_steps, 1.0)
 
     def _beside_backlog(self, pace: Pace, slices: tuple[Slice, ...]) -> Pace:
         """Keep the slow pace of a few judges until their means are out, though more have slices now."""

@@ -58,15 +58,15 @@ def speed_limit(member: Member) -> float:
 def unused_s(member: Member) -> Seconds:
     """Return the time that the history has not used up. It is negative if it has drawn on `SLACK_S`."""
     if member.accounted > member.unix_time + 2 * SLACK_S:  # the clock was put back
-        member.accounted = member.unix_time
+        member.account_until(member.unix_time)
     return member.unix_time - member.accounted
 
 
 def use_time(member: Member, seconds: Seconds, *, is_current: bool) -> None:
     """Account for new work. A member that catches up still needs the time for which it was away."""
-    member.accounted = min(member.accounted + seconds, member.unix_time + SLACK_S)
+    member.account_until(min(member.accounted + seconds, member.unix_time + SLACK_S))
     if is_current:
-        member.accounted = max(member.accounted, member.unix_time - SAVED_MAX_S)
+        member.account_until(max(member.accounted, member.unix_time - SAVED_MAX_S))
 
 
 def longest_round_s(member: Member) -> Seconds:

@@ -37,7 +37,7 @@ class LossReporter:
             if reply is not None:
                 self.report(archiver, digest, reply.losses[0])
 
-        member.has_borrowed_slot = True
+        member.borrow_slot()
         member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
         member.out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, on_evaluated)
 

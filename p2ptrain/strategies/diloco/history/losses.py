@@ -41,7 +41,7 @@ def measure(member: Member, best: Offer | None, then: Callable[[Losses | None], 
     refs = (OWN, SNAPSHOT, best.blob if best else SNAPSHOT)
 
     def evaluate(effect: Evaluate, on_reply: Callable[[Evaluated | None], None]) -> None:
-        member.has_borrowed_slot = True
+        member.borrow_slot()
         member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
         member.out.ask(effect, Evaluated, on_reply)
 

@@ -209,7 +209,7 @@ class Offers:
     def _company(self) -> list[PeerId]:
         """Return the members of the last round here, if that was lately."""
         member = self._member
-        is_recent = self._ctx.now - member.added_at < COMPANY_S
+        is_recent = self._ctx.now - member.rounds.added_at < COMPANY_S
         members = member.history.latest.members if member.history.latest and is_recent else ()
         return list(filter(self._ctx.is_available, members))
 
@@ -225,7 +225,7 @@ class Offers:
             following.election.pardon(upstream.peer)
         self._unsent_since = math.inf
         if outcome is Outcome.FAULTY:
-            member.stop(MISCOMPUTES)
+            member.health.stop(MISCOMPUTES)
             return following.give_up()
         # Its rounds have gone on during the download. The next candidacies tell who is ahead now.
         their_work = max(offer.position.work, upstream.work)
@@ -260,7 +260,7 @@ class Offers:
         use_time(member, upstream.peer, offer, signers)
         self._provisional.on_snapshot(upstream.peer, label_of(offer))
         if member.serves and signers == 1 and (added := offer.position.work - member.history.tip.work) > 0:
-            self._ctx.board.counted.append(Counted(offer.position.work, {upstream.peer: added}))
+            self._ctx.board.count(Counted(offer.position.work, {upstream.peer: added}))
         then = partial(self._on_taken, upstream, offer, self._left_behind(offer))
         return following.open(partial(following.replica.take, offer), then)
 
@@ -297,7 +297,7 @@ class Offers:
             following.snapshots.drop(offer)
             following.election.shun(upstream.peer)
             return following.seek()
-        member.lost += lost
+        member.sent.lose(lost)
         self._out.add(Note("caught_up", {"from": short(upstream.peer), "round": offer.position.round}))
         if steps := lost // member.work.batch:
             self._out.add(Note("lost_work", {"steps": steps}))
@@ -433,7 +433,7 @@ class Offers:
         record = following.record
         server_decides = member.has_trusted_server and record is not None and record.servers > 0
         if member.rank(sender):  # one that trains apart does not learn of a common rise otherwise
-            member.common_rise_at = self._ctx.now
+            member.health.on_common_rise()
         if (member.rank(sender) or is_heeded) and not server_decides:
             self._compared_at = self._ctx.now
             following.compare_with(sender)

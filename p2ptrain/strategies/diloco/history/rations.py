@@ -73,7 +73,7 @@ class Rations:
         if before is not None and before.wasted >= OWN_MAX:
             due = before.at + wait_s
         # Those who come for the result have nothing to deliver.
-        is_unproven = (before is not None or peer not in member.worked_at) and not member.has_ended
+        is_unproven = (before is not None or peer not in member.rounds.worked_at) and not member.has_ended
         if is_unproven and self._debt > COMMON_MAX - 1 and self._last in self._grants:
             due = max(due, self._grants[self._last].at + wait_s)
         if now < due:
@@ -91,7 +91,7 @@ class Rations:
         debt = max(0.0, self._debt - (member.ctx.now - self._settled_at) / (2 * wait_s))
         self._settled_at = member.ctx.now
         for peer, grant in list(self._grants.items()):
-            if member.worked_at.get(peer, -math.inf) > grant.at:
+            if member.rounds.worked_at.get(peer, -math.inf) > grant.at:
                 del self._grants[peer]
                 debt -= 1
             elif not grant.is_wasted and (peer == asker or peer not in self._followers):

@@ -13,7 +13,7 @@ from p2ptrain.strategies.diloco.history.ending import LONE_CYCLES
 from p2ptrain.strategies.diloco.history.following import RECORDS_AT_ONCE, Following
 from p2ptrain.strategies.diloco.history.provisional import Provisional
 from p2ptrain.strategies.diloco.history.states import State, Upstream
-from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record
+from p2ptrain.strategies.diloco.messages import Record
 
 
 class Records:
@@ -95,9 +95,7 @@ class Records:
         member = self._member
         record = cast("Record", incoming.message)
         limits.use_time(member, checks.used_s(member, record, incoming.carried), is_current=is_current)
-        member.empty_rounds = 0 if record.means or member.is_done else member.empty_rounds + 1
-        if record.means and not record.final:
-            member.effective_members = record.effective_members
+        member.rounds.on_record(record, expects_work=not member.is_done)
         added = record.work - member.history.tip.work
         member.history.add(record)
         held = len(member.standings.held)
@@ -107,10 +105,8 @@ class Records:
         workers = self._workers(incoming, record)
         self._provisional.on_record(record, workers, is_current=is_current)
         self._count(record, workers, added)
-        member.followed = member.work.samples
-        member.added_at = self._ctx.now
-        for peer in record.members if is_current else ():
-            remember(member.together, peer, self._ctx.now, 2 * MEMBERS_MAX)
+        member.sent.on_followed(member.work.samples)
+        member.rounds.on_added(self._ctx.now, record.members if is_current else ())
         if is_current:
             self._book_workers(workers, record)
         if len(record.members) > 1:
@@ -131,10 +127,10 @@ class Records:
         claims = dict(zip(others, filter(None, record.counted), strict=False)) | {record.author: record.own}
         if added > 0 and (total := sum(claims.values())):
             shares = {peer: added * count / total for peer, count in claims.items() if count}
-            self._ctx.board.counted.append(Counted(record.work, shares))
+            self._ctx.board.count(Counted(record.work, shares))
 
     def _book_workers(self, workers: list[PeerId], record: Record) -> None:
-        self._member.book_workers(workers)
+        self._member.rounds.on_counted(self._ctx.now, workers)
         if self._ctx.me in workers and (record.servers or len(record.members) > 1):
             self._ctx.board.delivered_at = self._ctx.now
             self._ctx.board.reached_server = bool(record.servers)

@@ -48,7 +48,7 @@ class Resting:
             self._contributor.forget_delivery()
         elif member.serves and member.is_stalled and following.leader.is_active:  # its disk may be full
             self._rest(SERVER_REST_S, "it gets none of the members' work")
-            member.empty_rounds = 0
+            member.rounds.forget_empty()
         must_wait = following.turned_away in (WaitFor.RATION, WaitFor.JUDGE)
         if ctx.now < self._until and not (must_wait or self._do_others_train()):
             self._until = -math.inf
@@ -74,13 +74,12 @@ class Resting:
         member = self._member
         # With nobody to send to, training costs no traffic. A goal in steps, or a script, cannot wait a day.
         is_spent = bool(allowance.is_spent(member) and member.goal_work and member.present())
-        must_rest = ctx.paused or ctx.now < self._until or is_spent or member.health in APART
+        must_rest = ctx.paused or ctx.now < self._until or is_spent or member.health.state in APART
         if must_rest and following.state not in (State.RESTING, State.OPENING, State.FINISHED):
             if is_spent:
                 self._member.out.add(Note("resting", {"reason": "its traffic for today is used up"}))
             following.rest()
         elif following.state is State.RESTING and not must_rest:
-            ctx.board.warnings = ()
             following.seek()
 
     def _do_others_train(self) -> bool:

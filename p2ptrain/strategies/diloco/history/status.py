@@ -79,12 +79,12 @@ def activity(following: Following) -> str:
         return "handing over its work"
     if download := following.download:
         return "downloading the swarm's model" if download.is_downloading else "testing the swarm's model"
-    if member.health is Health.PROBATION:
+    if member.health.state is Health.PROBATION:
         return "training apart until its loss is steady"
     if following.turned_away is not None and not member.ctx.paused:
         return WAITING[following.turned_away]
     if following.state is State.RESTING:
-        return "stopped until its GPU passes a test" if member.fault else "resting"
+        return "stopped until its GPU passes a test" if member.health.fault else "resting"
     if following.state is State.SEEKING and following.election.awaits_first_weights():
         return "waiting for the swarm's weights"
     if following.state is State.SEEKING and following.election.awaited_s():
@@ -148,14 +148,14 @@ def warnings(following: Following, apart_s: Seconds) -> tuple[str, ...]:
 
     `apart_s` is the time for which `is_apart` has held.
     """
-    if following.member.fault:
-        return (FAULTY.format(following.member.fault),)
+    if following.member.health.fault:
+        return (FAULTY.format(following.member.health.fault),)
     if following.turned_away is not None:
         return ()
     if following.state is State.RESTING:
         if following.member.ctx.paused:
             return ()
-        if following.member.health is Health.PROBATION:
+        if following.member.health.state is Health.PROBATION:
             return (ON_PROBATION, *_lowered_rate(following.member))
         return (SPENT if allowance.is_spent(following.member) else RESTS,)
     found = [*_shortage(following), *_recent_rollback(following.member), *_risen_loss(following.member)]
@@ -199,7 +199,7 @@ def _failing(member: Member) -> list[str]:
 
 
 def _lowered_rate(member: Member) -> list[str]:
-    return [LOWERED.format(member.lr_scale)] if member.lr_scale < 1 else []
+    return [LOWERED.format(member.health.lr_scale)] if member.health.lr_scale < 1 else []
 
 
 def _risen_loss(member: Member) -> list[str]:

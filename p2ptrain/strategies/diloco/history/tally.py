@@ -94,7 +94,9 @@ class Tally:
         # Each fragment's update claims the same examples once more.
         per_s = member.fragments * max(limits.planned_speed(member), SLACK * member.standings.speed(peer))
         # So much can be unsent when a member has waited for its standing, or when its leader changes.
-        saved_s = (WAIT_CYCLES + 1) * member.fragments * max(opening.round_s, member.round_s) + LONG_MIN_S
+        saved_s = (WAIT_CYCLES + 1) * member.fragments * max(
+            opening.round_s, member.rounds.round_s
+        ) + LONG_MIN_S
         allowed = self._allowed.get(peer) or TokenBucket(per_s, per_s * saved_s)
         allowed.per_s, allowed.burst = per_s, per_s * saved_s
         remember(self._allowed, peer, allowed, 2 * MEMBERS_MAX)

@@ -139,9 +139,7 @@ class Collector:
         # Aggregators may use up the deadline, and their means still have to travel.
         self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
         if before is not None and len(record.members) > 1:
-            # One long break must not pass for the usual length of a round.
-            apart_s = min(open_.began - before.began, 4 * self._member.round_s)
-            self._member.round_s += 0.1 * (apart_s - self._member.round_s)
+            self._member.rounds.on_round(open_.began - before.began)
 
     def on_aggregated(self, sender: PeerId, message: Aggregated) -> None:
         member = self._member

@@ -203,8 +203,8 @@ class Contributor:
     def _on_encoded(self, record: Record, digest: bytes, reply: Encoded | None) -> None:
         member = self._member
         fragment = record.round % member.fragments
-        samples = reply.samples if reply else member.since[fragment]
-        examples = min(max(0, samples - member.since[fragment]), EXAMPLES_MAX)
+        samples = reply.samples if reply else member.sent.since[fragment]
+        examples = min(max(0, samples - member.sent.since[fragment]), EXAMPLES_MAX)
         pieces = dict(zip(record.slices, reply.pieces if reply else (), strict=False))
         for piece in pieces.values():
             member.pieces.keep(piece.blob, member.proof_rounds)
@@ -291,9 +291,8 @@ class Contributor:
         held = held_share(record.means, opening.members.index(self._ctx.me))
         if not is_kept:
             self._counted[fragment] = round(held * examples), record.own + sum(record.counted)
-            member.since[fragment] += round(record.covered * examples)
-            member.lost += (record.covered - held) * examples / member.fragments
-        self.settled = self.settled + 1 if member.since[fragment] >= member.work.samples else 0
+            member.sent.on_sent(fragment, examples, record.covered, held)
+        self.settled = self.settled + 1 if member.sent.since[fragment] >= member.work.samples else 0
         if len(opening.members) == 1:
             self.forget_delivery()
             self.delivery.clear()
@@ -372,9 +371,7 @@ class Contributor:
 
     def on_dropped(self, fragment: int) -> None:
         """Book a round that has gone on without this member's work."""
-        member = self._member
-        member.lost += max(0, member.work.samples - member.since[fragment]) / member.fragments
-        member.since[fragment] = member.work.samples
+        self._member.sent.on_dropped(fragment, self._member.work.samples)
 
     def drop_all(self) -> None:
         """Book that the local weights have gone back to the shared ones."""

@@ -144,8 +144,7 @@ class Replica:
 
         def on_opened(has_worked: bool) -> None:
             if has_worked:
-                member.since = [samples] * member.fragments
-                member.moved = {}
+                member.sent.on_replaced(samples)
                 self._undone = ()
             self.is_open = True  # a failure leaves the weights as they were
             then(has_worked)
@@ -188,7 +187,7 @@ class Replica:
             position = replace(label.position, digest=reply.digest)
             label = replace(label, position=position, terms=(Term(reply.digest[:8], 0, 0),))
         member.label = label
-        member.accounted = label.accounted
+        member.account_until(label.accounted)
         return label.position
 
     def drop_unapplied(self) -> None:
@@ -305,7 +304,7 @@ class Replica:
             self._contributor.on_missed(record)
         terms = member.label.terms_with(record.term)
         member.label = Label(member.history.advance(), terms, member.parameters, member.accounted)
-        member.moved[fragment] = member.label.position.digest
+        member.sent.on_moved(fragment, member.label.position.digest)
         effect = Apply(
             tag="",
             fragment=fragment,
@@ -329,7 +328,7 @@ class Replica:
         member = self._member
         history = self._member.history
         # After a rewind the record comes again, but the local weights have already moved.
-        if member.moved.get(round_ % member.fragments) == history.digest(record.round):
+        if member.sent.moved.get(round_ % member.fragments) == history.digest(record.round):
             return LocalChange.TAKEN
         if self._contributor.has_sent(round_, history.digest(round_)):
             return LocalChange.KEPT if self._contributor.keeps(record) else LocalChange.SENT

@@ -10,19 +10,21 @@ from typing import Protocol
 from msgspec.structs import asdict
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.protocol.effects import Note, StoreCatalogue
+from p2ptrain.protocol.effects import StoreCatalogue
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WHOLE
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
-from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record, Slice
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.strategies.diloco.messages import Record, Slice
 from p2ptrain.strategies.diloco.state.ancestry import LONG_AGO, Label
 from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot, StoredCatalogue
-from p2ptrain.strategies.diloco.state.health import NEXT, Health
+from p2ptrain.strategies.diloco.state.health import HealthState
 from p2ptrain.strategies.diloco.state.history import History
 from p2ptrain.strategies.diloco.state.outbox import Outbox
 from p2ptrain.strategies.diloco.state.pieces import Pieces
 from p2ptrain.strategies.diloco.state.rises import Measured, has_rate_risen, has_risen
+from p2ptrain.strategies.diloco.state.round_stats import RoundStats
+from p2ptrain.strategies.diloco.state.sent_work import SentWork
 from p2ptrain.strategies.diloco.state.standings import Standings
 
 REPLAY_CYCLES = 32
@@ -108,33 +110,32 @@ class Work:
 
 @dataclass
 class Member:
-    """One member's state.
+    """One member's state. Each field has one owner, the only file that writes it; the others only read.
 
-    since: for each fragment, `Work.samples` when it was last sent or replaced.
-    moved: for each fragment, the digest of the last record that has moved its local weights.
-    round_s: the time between rounds while this member led.
-    has_borrowed_slot: whether other weights have replaced those of the last `Progress.evaluate`.
-    kept_branches: how many of the board's changes only made a dated snapshot of the local weights.
-    pass_examples: the examples in a pass if members divide the data, or else 0.
-    serves: it is a server.
-    has_buffers: its model has statistics that are not shared, and that fit only weights like its own.
-    label: of the shared weights, at `history.applied`.
-    accounted: like that of `Label`, at `history.tip`.
-    lost: examples that were in its weights and no longer are.
-    effective_members: of the last mean before the last cycle; see `Record`.
-    empty_rounds: the latest records in a row that had no mean.
-    added_at: when its history last grew.
-    followed: `Work.samples` when it was last in touch with others.
-    catalogue: its own if it is the archiver, and otherwise the last that the archiver has sent.
-    retained, confirmed: see `StoredCatalogue`.
-    to_confirm: the archiver whose `ConfirmRequest` is open, and its work.
-    judges: see `Ready`.
-    together: when each member was last in a round of its history.
-    worked_at: when a record last counted each member's work.
-    fault, stopped_at: why its GPU is blamed, usually empty; and when it last failed a test.
-    lr_scale: the factor on its learning rate, for the status.
-    believed_until: the Unix time up to which other branches have been believed for the time that they had.
-    common_rise_at: when the loss was last found spoilt on every member's own data.
+    `history`, `standings`, `pieces`, `sent`, `rounds` and `health` change only through their own methods.
+
+    This file:
+        serves: it is a server.
+        has_buffers: its model has statistics that are not shared, and that fit only weights like its own.
+        has_borrowed_slot: whether other weights have replaced those of the last `Progress.evaluate`.
+        accounted: like that of `Label`, at `history.tip`.
+    rounds/replica.py:
+        label: of the shared weights, at `history.applied`.
+        bits: that a value takes in an update.
+    rounds/aggregator.py:
+        own_means: the latest means that it has made.
+    rounds/judge.py:
+        judges: see `Ready`.
+    history/archiver.py:
+        catalogue: its own if it is the archiver, and otherwise the last that the archiver has sent.
+        retained: see `StoredCatalogue`.
+        kept_branches: how many changes of the weights only made a dated snapshot of the local ones.
+    history/provisional.py:
+        confirmed: see `StoredCatalogue`.
+    history/evidence.py:
+        believed_until: the Unix time up to which other branches have been believed for the time they had.
+    history/reading.py:
+        pass_examples: the examples in a pass if members divide the data, or else 0.
     """
 
     ctx: Context
@@ -145,39 +146,26 @@ class Member:
     pieces: Pieces
     history: History
     standings: Standings
-    work: Work = field(default_factory=Work)
-    since: list[int] = field(default_factory=list)
-    moved: dict[int, bytes] = field(default_factory=dict)
-    followed: int = 0
-    round_s: Seconds = 0.0
-    has_borrowed_slot: bool = False
-    can_check: bool = False
-    judges: bool = False
-    bits: float = 2.0
-    own_means: dict[BlobId, None] = field(default_factory=dict)
+    sent: SentWork
+    health: HealthState
     _: KW_ONLY
-    kept_branches: int = 0
-    pass_examples: int = 0
+    rounds: RoundStats = field(default_factory=RoundStats)
+    work: Work = field(default_factory=Work)
+    can_check: bool = False
     serves: bool = False
     has_buffers: bool = False
-    label: Label = field(default_factory=Label)
+    has_borrowed_slot: bool = False
     accounted: Seconds = LONG_AGO
-    lost: float = 0.0
-    effective_members: int = 1
-    empty_rounds: int = 0
-    added_at: Seconds = -math.inf
+    label: Label = field(default_factory=Label)
+    bits: float = 2.0
+    own_means: dict[BlobId, None] = field(default_factory=dict)
+    judges: bool = False
     catalogue: Catalogue = field(default_factory=Catalogue)
     retained: tuple[KeptSnapshot, ...] = ()
+    kept_branches: int = 0
     confirmed: int | None = None
-    to_confirm: tuple[PeerId, int] | None = None
-    together: dict[PeerId, Seconds] = field(default_factory=dict)
     believed_until: Seconds = LONG_AGO
-    worked_at: dict[PeerId, Seconds] = field(default_factory=dict)
-    health: Health = Health.TRAINING
-    fault: str = ""
-    stopped_at: Seconds = 0.0
-    lr_scale: float = 1.0
-    common_rise_at: Seconds = -math.inf
+    pass_examples: int = 0
 
     @classmethod
     def of(
@@ -203,7 +191,8 @@ class Member:
             Pieces(ctx, out),
             history,
             Standings(ctx, kept.standing),
-            since=[0] * fragments,
+            SentWork([0] * fragments),
+            HealthState(ctx, out),
             can_check=ready.can_check,
             serves=serves,
             has_buffers=has_buffers,
@@ -253,32 +242,27 @@ class Member:
     @property
     def cycle_examples(self) -> float:
         """What this member trains on in a cycle."""
-        round_s = max(self.round_s, 2 * self.fragment_bytes / USUAL_RATE)
+        round_s = max(self.rounds.round_s, 2 * self.fragment_bytes / USUAL_RATE)
         steps = round_s * self.fragments / self.work.step_s if self.work.step_s else 0.0
         return max(steps, self.rule.interval) * self.work.batch
 
     @property
     def unsent(self) -> int:
         """Examples that the member has trained on alone, since its last round."""
-        return max(0, self.work.samples - max(self.followed, *self.since))
+        return max(0, self.work.samples - max(self.sent.followed, *self.sent.since))
 
     def fits(self, piece: Piece, slice_: Slice) -> bool:
         """Return whether a piece is about the size of its slice, so that a peer cannot clog the uplink."""
         return piece.size_bytes <= self.fragment_bytes * (2 * (slice_.end - slice_.begin) / WHOLE + 0.05) + 64
 
-    # -- its health ------------------------------------------------------------------------------------
+    def borrow_slot(self) -> None:
+        self.has_borrowed_slot = True
 
-    def enter(self, health: Health) -> None:
-        assert health is self.health or health in NEXT[self.health], (self.health, health)
-        self.health = health
+    def return_slot(self) -> None:
+        self.has_borrowed_slot = False
 
-    def stop(self, fault: str) -> None:
-        """Blame the GPU. The member rests and judges nobody until that passes a test."""
-        if not self.fault:
-            self.out.add(Note("gpu_stopped", {"reason": fault}))
-        self.fault = fault
-        self.stopped_at = self.ctx.now
-        self.enter(Health.STOPPED)
+    def account_until(self, unix_time: Seconds) -> None:
+        self.accounted = unix_time
 
     # -- the shared weights ------------------------------------------------------------------------------
 
@@ -312,7 +296,7 @@ class Member:
                 **asdict(stored), retained=self.retained, standing=standing, confirmed=self.confirmed
             )
         if (data := stored.encode()) != board.catalogue and (board.catalogue or stored != Catalogue()):
-            board.catalogue = data
+            board.set_catalogue(data)
             self.out.add(StoreCatalogue(data))
 
     @property
@@ -330,7 +314,7 @@ class Member:
         """Set the model's size. A server builds no model, so it learns that from the weights."""
         self.parameters = parameters
         self.fragments = self.fragments_for(parameters)
-        self.since = [0] * self.fragments
+        self.sent.count_from(0, self.fragments)
         self.history.length = REPLAY_CYCLES * self.fragments
 
     def unique_digest(self) -> bytes:
@@ -369,7 +353,7 @@ class Member:
     @property
     def is_stalled(self) -> bool:
         """Whether rounds go on, and nothing gets into them."""
-        return self.empty_rounds > STALLED_CYCLES * max(self.fragments, 8)
+        return self.rounds.empty > STALLED_CYCLES * max(self.fragments, 8)
 
     @property
     def is_done(self) -> bool:
@@ -381,7 +365,7 @@ class Member:
     @property
     def local_work(self) -> int:
         """What is in the local weights and not in the shared ones, on average over the fragments."""
-        return max(0, self.work.samples - sum(self.since) // self.fragments)
+        return max(0, self.work.samples - sum(self.sent.since) // self.fragments)
 
     @property
     def long_work(self) -> int:
@@ -432,13 +416,9 @@ class Member:
             return peer != ctx.me and ctx.membership.reachable(peer, ctx.now) and ctx.trusts(peer)
         return ctx.is_trusted_partner(peer)
 
-    def book_workers(self, workers: list[PeerId]) -> None:
-        for peer in workers:
-            remember(self.worked_at, peer, self.ctx.now, 2 * MEMBERS_MAX)
-
     def has_worked_lately(self, peer: PeerId) -> bool:
         round_s = self.history.latest.round_s if self.history.latest else 0.0
-        return self.ctx.now - self.worked_at.get(peer, -math.inf) < LATELY_S + round_s
+        return self.ctx.now - self.rounds.worked_at.get(peer, -math.inf) < LATELY_S + round_s
 
     def has_say(self, peer: PeerId) -> bool:
         """Return whether the archiver heeds what a member says about losses."""

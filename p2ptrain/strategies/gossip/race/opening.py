@@ -12,7 +12,6 @@ from p2ptrain.coordination.pair_exchange import Busy, Swap
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, OptimizerState, Send
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.gossip.push_sum import Give
 from p2ptrain.strategies.gossip.race import rule
 from p2ptrain.strategies.gossip.race.racer import INITIAL, TAG, TICK_S, Racer, State
 from p2ptrain.strategies.gossip.race.rule import Path
@@ -72,7 +71,7 @@ class Opening:
                 return self._on_standing(ctx, sender, standing) if ctx.trusts(sender) else []
             case _ if self._result is not None:
                 return self._gossip.handle(ctx, event)
-            case PeerMessage(sender=sender, message=Swap(number=number) | Give(number=number)):
+            case PeerMessage(sender=sender, message=Swap(number=number)):
                 return [Send(sender, Busy(number, TICK_S))]
             case _:
                 return self._after(ctx, self._racer.handle(ctx, event))

@@ -1,31 +1,29 @@
-"""Writes this member's summary, while it is among the most senior members online."""
+"""Writes this member's showcase, while it is among the most senior members online."""
 
 import asyncio
 from contextlib import suppress
-from pathlib import Path
 
 import psutil
 
-from p2ptrain.daemon.page.summary import (
+from p2ptrain.daemon.page.showcase import (
     DEVICE_CHARS_MAX,
     MILESTONES_MAX,
     SAMPLE_CHARS_MAX,
     WITNESSES_MAX,
-    CurvePoint,
     PublicSample,
-    SummaryStore,
-    TrainingSummary,
+    Showcase,
+    ShowcaseStore,
     absent_after_s,
     agree,
-    extend,
     seniority,
     sign_every_s,
-    sign_summary,
+    sign_showcase,
 )
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.display.formatting import human_bytes
-from p2ptrain.home import consent, history
+from p2ptrain.home import consent
 from p2ptrain.net.event_loop import loop_time
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State
 from p2ptrain.planning.overview import DATA_SETS
@@ -55,18 +53,18 @@ def may_sample(manifest: Manifest, *, consents: bool) -> bool:
     return consents and (samples == "own" or not manifest.has_own_data)
 
 
-class SummaryWriter:
-    """Summarises the training from this member's history and the consensus so far.
+class ShowcaseWriter:
+    """Describes the training from what this member sees, and from the consensus so far.
 
     Attributes:
         consents: whether the user allows samples from their own files.
-        latest: this member's newest summary, which may not have been signed.
+        latest: this member's newest showcase, which may not have been signed.
         was_private: whether an earlier stage has read private texts, which any sample could quote.
     """
 
-    def __init__(self, parts: Components, identity: Identity, store: SummaryStore) -> None:
+    def __init__(self, parts: Components, identity: Identity, store: ShowcaseStore) -> None:
         self.consents = False
-        self.latest = next((one.summary for one in store.held if one.author.peer == identity.peer), None)
+        self.latest = next((one.showcase for one in store.held if one.author.peer == identity.peer), None)
         self._parts = parts
         self._identity = identity
         self._store = store
@@ -78,17 +76,24 @@ class SummaryWriter:
         self._sample: PublicSample | None = self.latest.sample if self.latest else None
         self._sample_at: Seconds = 0.0
 
+    def age_s(self) -> Seconds:
+        """Return for how long this stage has been trained."""
+        account = self._parts.progress.account
+        points = [one for one in account.curve if one.stage == account.stage] if account else []
+        return wall_clock().timestamp() - points[0].time if points else 0.0
+
     async def update(self, now: int, *, may_sign: bool) -> None:
-        """Write a new summary if one is due. `now` is Unix time."""
+        """Write a new showcase if one is due. `now` is Unix time."""
         held, membership = self._store.held, self._parts.network.membership
         state, place = self._parts.driver.node.state, seniority(membership.member)
-        agreed = agree([one.summary for one in held], now)
-        curve = agreed.curve or (self.latest.curve if self.latest else ())
-        age_s = now - curve[0].time if curve else 0
+        age_s = self.age_s()
+        agreed = agree([one.showcase for one in held], now, age_s)
         since = now - absent_after_s(age_s)
-        seniors = [one.summary for one in held if seniority(one.author) < place and one.summary.time >= since]
+        seniors = [
+            one.showcase for one in held if seniority(one.author) < place and one.showcase.time >= since
+        ]
         wants_sample = self._may_sample() and not any(one.sample for one in seniors)
-        # Witnesses sign at the same moments, so that summaries travel together. A paused one has no news.
+        # Witnesses sign at the same moments, so that showcases travel together. A paused one has no news.
         period = now // sign_every_s(age_s) if state in (State.TRAINING, State.FINISHED) else None
         has_result = self._parts.driver.node.view(loop_time(), with_peers=False).loss is not None
         has_sample = wants_sample and self._parts.progress.sample is not None
@@ -96,21 +101,16 @@ class SummaryWriter:
         if occasion == self._occasion or len(seniors) >= WITNESSES_MAX:
             return
         self._occasion = occasion
-        measured = await asyncio.to_thread(_measurements, self._parts.folder.path)
         node = self._parts.driver.node.view(loop_time(), with_peers=False)
-        if node.loss is not None and not (measured and measured[-1].loss == node.loss):  # the history lags
-            measured.append(CurvePoint(now, node.loss, node.accuracy))
-        own = [point for point in measured if self._store.founded <= point.time <= now]
-        if not own:
+        if node.loss is None:
             return
         milestones = dict(agreed.milestones)
         for one in self._parts.highlights.milestones:
             milestones[one.key] = min(int(one.time), milestones.get(one.key, now))
         speedup = node.together.speedup
-        self.latest = TrainingSummary(
+        self.latest = Showcase(
             chain=membership.chain,
             time=now,
-            curve=extend([point for point in agreed.curve if point.time <= now], own),
             parameters=node.parameters or agreed.parameters,
             speedup=speedup and min(speedup, limits.PEERS_MAX),
             is_finished=state is State.FINISHED,
@@ -120,7 +120,7 @@ class SummaryWriter:
             token_bytes=self._parts.progress.view().token_bytes,
         )
         if may_sign:
-            self._store.merge([sign_summary(self._identity, self._store.swarm, self.latest)], now)
+            self._store.merge([sign_showcase(self._identity, self._store.swarm, self.latest)], now)
 
     def _may_sample(self) -> bool:
         profile = self._parts.network.manager.state.profile
@@ -153,13 +153,3 @@ class SummaryWriter:
             used = float(f"{psutil.Process(pid).memory_info().rss:.1g}")
             return f"a CPU alone, using about {human_bytes(used)} of memory"
         return "a CPU alone"
-
-
-def _measurements(folder: Path) -> list[CurvePoint]:
-    """Return each evaluation in the history once, the oldest first."""
-    first = {
-        (one.measured_step, one.loss): CurvePoint(int(one.time), one.loss, one.accuracy)
-        for one in reversed(history.read(folder, or_empty=True))
-        if one.loss is not None
-    }
-    return sorted(first.values(), key=lambda point: point.time)
