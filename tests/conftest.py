@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -18,6 +19,8 @@ from hypothesis import HealthCheck, settings
 from p2ptrain.trainer import swarm_files
 from tests.daemon.startup.stand_in import FAILURES
 from tests.parts import part_of
+
+pytest_plugins = ["tests.dearest"]
 
 # The first draw reads all imported source for constants, which takes a minute on Wine or a busy computer.
 settings.register_profile(
@@ -58,18 +61,11 @@ WAITING_TURN = (0.0, 0.7)
 LONG_FILES = {"sim/test_conformance.py": 0.05, "tasks/test_text_gossip.py": 0.25, "sim/test_diloco.py": 0.3}
 """These start early. At the end of a run, one of them would leave the other core idle for a minute."""
 
-NETWORK = ("socket.__new__", "socket.connect", "socket.bind", "socket.getaddrinfo")
 CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "sleep")
 
-_sealed = False
 
-
-def _no_network(event: str, _: tuple[Any, ...]) -> None:
-    if _sealed and event in NETWORK:
-        raise AssertionError(f"a unit test or a simulation may not use the network ({event})")
-
-
-sys.addaudithook(_no_network)
+def _no_network(*_: Any, **__: Any) -> None:
+    raise AssertionError("a unit test or a simulation may not use the network")
 
 
 def _no_clock(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
@@ -85,17 +81,14 @@ def _no_clock(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @pytest.fixture(autouse=True)
-def sealed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Forbid network and wall clock in unit tests and simulations."""
-    global _sealed
+def sealed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Forbid network and wall clock in unit tests and simulations. An audit hook would slow all tests."""
     if not any(request.path.is_relative_to(folder) for folder in SEALED):
-        yield
         return
     for name in CLOCKS:
         monkeypatch.setattr(time, name, _no_clock(name, getattr(time, name)))
-    _sealed = True
-    yield
-    _sealed = False
+    monkeypatch.setattr(socket.socket, "__init__", _no_network)
+    monkeypatch.setattr(socket, "getaddrinfo", _no_network)
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -18,7 +18,7 @@ import pytest
 
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.admission import join
-from p2ptrain.net.admission.admitting import Admission, AdmissionBook
+from p2ptrain.net.admission.admitting import Admission, AdmissionRegistry
 from p2ptrain.net.admission.invite import EntryPoint, Invite, create_invite
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust import tls
@@ -195,14 +195,14 @@ class Reception:
         self.manifest = b"manifest"
         self.contacts: list[bytes] = []
         self.banned: set[PeerId] = set()
-        self.saved: list[AdmissionBook] = []
+        self.saved: list[AdmissionRegistry] = []
         self.is_disk_full = False
         now = wall_clock()  # the book is saved again whenever the clock reaches a new second
         self.admission = Admission(
-            swarm.issuer, AdmissionBook(), self._save, self.banned.__contains__, lambda: now
+            swarm.issuer, AdmissionRegistry(), self._save, self.banned.__contains__, lambda: now
         )
 
-    def _save(self, book: AdmissionBook) -> None:
+    def _save(self, book: AdmissionRegistry) -> None:
         if self.is_disk_full:
             raise OSError(errno.ENOSPC, "No space left on device")
         self.saved.append(book)
