@@ -117,7 +117,7 @@ class LearningRun(Run):
     @property
     def tokens(self) -> float:
         steps = self.server.node.view(self.world.now, with_peers=False).swarm_step
-        return self.manifest.step_tokens * (steps + self.server.node.context.board.surplus_steps)
+        return self.manifest.step_tokens * (steps + self.server.node.context.shared_state.surplus_steps)
 
     def finish(self) -> LearningRun:
         self.world.run_until(lambda: self.ended_at is not None, max(one.end for one in self.visits))

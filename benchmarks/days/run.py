@@ -171,7 +171,7 @@ class Run:
         """The tokens on the server's page, or else the most that a member's `status` showed."""
         if self.server:
             steps = self.server.node.view(self.world.now, with_peers=False).swarm_step
-            return STEP_TOKENS * (steps + self.server.node.context.board.surplus_steps)
+            return STEP_TOKENS * (steps + self.server.node.context.shared_state.surplus_steps)
         return STEP_TOKENS * max(host.shown for host in self.members)
 
     def share(self, member: int | None = None) -> float:

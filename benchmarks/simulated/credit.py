@@ -34,7 +34,7 @@ from p2ptrain.membership.credit.records import (
     Tally,
     week_of,
 )
-from p2ptrain.membership.credit.table import CreditRow, Figures
+from p2ptrain.membership.credit.table import CreditRow, CreditTotals
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Fetch, Publish, Send, Sign, Train
 from p2ptrain.protocol.errors import RemoteProtocolError
@@ -319,7 +319,8 @@ def _above(values: Iterable[float], bases: Iterable[float]) -> list[float]:
 def gains(honest: CreditRow, cheated: CreditRow) -> list[float]:
     """Return the gain in training time, time online, the best week's training, and bytes served."""
     weeks = [
-        [row.weeks.get(week, Figures()).training_s for week in cheated.weeks] for row in (cheated, honest)
+        [row.weeks.get(week, CreditTotals()).training_s for week in cheated.weeks]
+        for row in (cheated, honest)
     ]
     training, online, served = _above(_signed(cheated), _signed(honest))
     return [training, online, max(_above(*weeks), default=0.0), served]

@@ -17,7 +17,7 @@ from random import Random
 from benchmarks.simulated import generations as cases
 from benchmarks.store import store
 from p2ptrain.daemon.peers.invites import choose_entry_points
-from p2ptrain.net.admission.admitting import Admission, AdmissionBook, JoinRefusedError
+from p2ptrain.net.admission.admitting import Admission, AdmissionRegistry, JoinRefusedError
 from p2ptrain.net.admission.invite import NO_COUNT, create_invite
 from p2ptrain.net.admission.join import ISSUERS_MAX
 from p2ptrain.net.admission.succession import (
@@ -109,7 +109,9 @@ class LightSwarm:
         def slots() -> list[int]:
             return [one.member.slot for one in self._online.values()]
 
-        return Admission(issuer, AdmissionBook(), lambda _: None, lambda _: False, self._clock, taken=slots)
+        return Admission(
+            issuer, AdmissionRegistry(), lambda _: None, lambda _: False, self._clock, taken=slots
+        )
 
     def _make_link(self) -> None:
         others = [one.contact for one in self._online.values()]

@@ -12,11 +12,11 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from p2ptrain.coordination.board import Board, ModelCount
 from p2ptrain.coordination.bookkeeping import describe_claim
 from p2ptrain.coordination.different_data.scores import Scores
 from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.coordination.result import Result
+from p2ptrain.coordination.shared_state import ModelCount, SharedState
 from p2ptrain.membership.blob_index import BlobIndex
 from p2ptrain.membership.membership import Membership
 from p2ptrain.membership.report_store import ReportStore, SignedReport
@@ -122,13 +122,13 @@ class Context:
         self.pacing = Pacing(manifest)
         step_s = manifest.plan.step_s if manifest.plan else 0.0
         self.count = StepCount(
-            me, manifest.swarm_steps, reports, membership, step_s, lambda: self.board.brief
+            me, manifest.swarm_steps, reports, membership, step_s, lambda: self.shared_state.brief
         )
-        self.board = Board()
+        self.shared_state = SharedState()
         self.scores = Scores(me, reports, membership, is_text=manifest.task == "text")
         self.result = Result()
         if manifest.has_history:
-            self.count = ModelCount(me, manifest.swarm_steps, reports, membership, self.board)
+            self.count = ModelCount(me, manifest.swarm_steps, reports, membership, self.shared_state)
         self._reputation = reputation
         self._blobs = blobs
 

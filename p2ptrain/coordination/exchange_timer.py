@@ -6,8 +6,8 @@ from p2ptrain.coordination.averaging_rule import TEXT_APART, TUNING_APART, USUAL
 from p2ptrain.coordination.bookkeeping import remember
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.deadlines import PeerCooldowns
-from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
 from p2ptrain.coordination.pair_exchange import WAIT_MAX_S, Meeting
+from p2ptrain.coordination.stats import SLOW_TRANSFER_S
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -44,21 +44,21 @@ class ExchangeTimer:
 
     def steps(self, ctx: Context) -> int:
         """Return how many steps to request at once. Exchanges run in between."""
-        gauges = ctx.pacing.gauges
-        if ctx.manifest.reads_files and not 0 < gauges.step_s < CHUNK_S:  # a step may take seconds
-            return max(1, round(CHUNK_STEPS * CHUNK_S / gauges.step_s)) if gauges.step_s else 1
-        if gauges.signal is None and gauges.step_s and not ctx.manifest.traits.fine_tunes:
-            return max(USUAL_STEPS, round(CHUNK_S / gauges.step_s))
-        return max(CHUNK_STEPS, round(CHUNK_S / (gauges.step_s or CHUNK_S)))
+        stats = ctx.pacing.stats
+        if ctx.manifest.reads_files and not 0 < stats.step_s < CHUNK_S:  # a step may take seconds
+            return max(1, round(CHUNK_STEPS * CHUNK_S / stats.step_s)) if stats.step_s else 1
+        if stats.signal is None and stats.step_s and not ctx.manifest.traits.fine_tunes:
+            return max(USUAL_STEPS, round(CHUNK_S / stats.step_s))
+        return max(CHUNK_STEPS, round(CHUNK_S / (stats.step_s or CHUNK_S)))
 
     def wait_s(self, ctx: Context, asker: PeerId | None = None) -> Seconds:
         """Return the time until this node starts an exchange, or accepts one from `asker`."""
-        pacing, gauges = ctx.pacing, ctx.pacing.gauges
-        if not gauges.step_s and self._began > -math.inf:
+        pacing, stats = ctx.pacing, ctx.pacing.stats
+        if not stats.step_s and self._began > -math.inf:
             return CHUNK_S  # exchanges without a pause would keep the first steps from ever ending
         steps = pacing.interval(usual_steps(ctx.manifest), overlaps=True, fragments=self._fragments)
-        cost = (gauges.exchange_cost or 0.0) / self._fragments
-        wanted_s = max((steps + cost) * gauges.step_s, self._upload_s(ctx))
+        cost = (stats.exchange_cost or 0.0) / self._fragments
+        wanted_s = max((steps + cost) * stats.step_s, self._upload_s(ctx))
         interval_s = max(wanted_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
         refused_s = self._refused.wait_s(ctx.now, asker) if asker else 0.0
         return min(round(max(refused_s, self._began + interval_s - ctx.now), 3), WAIT_MAX_S)
@@ -68,7 +68,7 @@ class ExchangeTimer:
         turns = ctx.manifest.steps or ctx.count.planned or TURNS_MAX
         self._began, self.turn, self._fragments = meeting.begun, (meeting.turn + 1) % turns, meeting.fragments
         # A partner that lags has little to give. It can still ask.
-        lagging_s = USUAL_STEPS * ctx.pacing.gauges.step_s * (meeting.share < 0.5)
+        lagging_s = USUAL_STEPS * ctx.pacing.stats.step_s * (meeting.share < 0.5)
         if rest_s := max(lagging_s, self._for_others_s(ctx, meeting.partner)):
             self.on_busy(ctx.now, meeting.partner, rest_s)
 
@@ -100,7 +100,7 @@ class ExchangeTimer:
 
     def on_refused(self, ctx: Context, meeting: Meeting) -> None:
         """Avoid a partner for a while. Its weights need a full evaluation, which takes several steps."""
-        self._refused.begin(meeting.partner, meeting.begun, USUAL_STEPS * ctx.pacing.gauges.step_s)
+        self._refused.begin(meeting.partner, meeting.begun, USUAL_STEPS * ctx.pacing.stats.step_s)
 
     def may_ask(self, now: Seconds, peer: PeerId) -> bool:
         return not self._pause_s(now, peer)

@@ -121,7 +121,7 @@ class BlockUpdate(Struct, frozen=True):
     steps: int
 
 
-class MergeVerdict(Struct, frozen=True):
+class MergeResult(Struct, frozen=True):
     """The outcome of a merge.
 
     share: the step size towards the merged weights; 0 keeps the base.
@@ -161,7 +161,7 @@ class BlockMerge:
         tolerance: float,
     ) -> None:
         self.parts: list[BlockUpdate] = []
-        self.verdict: MergeVerdict | None = None
+        self.verdict: MergeResult | None = None
         self.is_lost = self.is_judging = False
         self._name, self._layers, self._base = name, layers, base
         self._search, self._examples, self._tolerance = search, examples, tolerance
@@ -247,7 +247,7 @@ class BlockMerge:
         return claim_limit(self._before, self._tolerance, error if math.isfinite(error) else 0.0)
 
     def _decide(self, share: float, loss: float) -> list[Effect]:
-        self.verdict = MergeVerdict(share, loss, tuple(self._false_claims))
+        self.verdict = MergeResult(share, loss, tuple(self._false_claims))
         return [self._copy(JOINT, LINE[share])] if 0 < share < 1 else []
 
     # -- evaluating single updates -----------------------------------------------------------------

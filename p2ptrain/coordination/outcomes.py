@@ -21,7 +21,7 @@ MEASUREMENTS = 5
 """The effect is the median of this many measurements (guess)."""
 
 
-class Outcome(IntEnum):
+class ExchangeResult(IntEnum):
     """What became of the weights that one peer offered another. The values are sent in a `Receipt`."""
 
     USED = 0
@@ -29,7 +29,7 @@ class Outcome(IntEnum):
     NOT_RECEIVED = 2
 
 
-class Outcomes:
+class ExchangeResults:
     """The recent exchanges of one node, in both directions.
 
     refused: the peers whose last weights this node refused, and how often in a row.
@@ -43,7 +43,7 @@ class Outcomes:
         self._has_merged = False
         self._failures, self._why = 0, ""
         self._refusals = 0
-        self._receipts: deque[Outcome] = deque(maxlen=IN_A_ROW)
+        self._receipts: deque[ExchangeResult] = deque(maxlen=IN_A_ROW)
         self._measured: dict[bool, deque[tuple[float, float]]] = {
             is_used: deque(maxlen=MEASUREMENTS) for is_used in (False, True)
         }
@@ -70,7 +70,7 @@ class Outcomes:
             self._measured[is_used].append((losses[0], losses[1]))
             self._measured_step = step
 
-    def on_receipt(self, outcome: Outcome) -> None:
+    def on_receipt(self, outcome: ExchangeResult) -> None:
         """Record what a partner says it did with this node's weights."""
         self._receipts.append(outcome)
 
@@ -103,12 +103,12 @@ class Outcomes:
         """Whether members learn from one distribution, exchange their work, and the loss allows it."""
         changes = [relative_change(*losses) for losses in self._measured[True]]
         is_harmless = median(changes or [0.0]) <= GOOD_MAX
-        is_received = self._unused is not Outcome.NOT_RECEIVED
+        is_received = self._unused is not ExchangeResult.NOT_RECEIVED
         return not self._has_own_data and self.is_mixing and is_harmless and is_received
 
     @property
-    def _unused(self) -> Outcome | None:
-        is_unused = len(self._receipts) == IN_A_ROW and Outcome.USED not in self._receipts
+    def _unused(self) -> ExchangeResult | None:
+        is_unused = len(self._receipts) == IN_A_ROW and ExchangeResult.USED not in self._receipts
         return self._receipts[-1] if is_unused else None
 
     def problems(self) -> tuple[str, ...]:
@@ -130,9 +130,9 @@ class Outcomes:
             )
         elif self._refusals >= IN_A_ROW:
             found.append(f"this computer refuses its partners' weights, which {theirs}: {remedy}")
-        if self._unused is Outcome.REFUSED:
+        if self._unused is ExchangeResult.REFUSED:
             found.append(f"nobody uses this computer's work, because it {ours}: {remedy}")
-        elif self._unused is Outcome.NOT_RECEIVED:
+        elif self._unused is ExchangeResult.NOT_RECEIVED:
             found.append(
                 "nobody uses this computer's work, because partners cannot download it: "
                 "raise `limits.upload` if you set it, or run `p2ptrain doctor`"

@@ -8,9 +8,9 @@ from msgspec import Struct
 
 from p2ptrain.coordination import averaging_rule as rule
 from p2ptrain.coordination.budget import Budget
-from p2ptrain.coordination.gauges import Gauges
-from p2ptrain.coordination.outcomes import Outcomes
+from p2ptrain.coordination.outcomes import ExchangeResults
 from p2ptrain.coordination.speedup import Speedup
+from p2ptrain.coordination.stats import Stats
 from p2ptrain.membership.report_store import ReportStore, StoredReport
 from p2ptrain.membership.step_count import StepCount
 from p2ptrain.protocol.inputs import Trained, TrainerReady
@@ -87,8 +87,8 @@ class Pacing:
 
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
-        self.gauges, self.budget, self.speedup = Gauges(), Budget(), Speedup()
-        self.outcomes = Outcomes(has_own_data=manifest.has_own_data, clips=manifest.learns_from_all)
+        self.stats, self.budget, self.speedup = Stats(), Budget(), Speedup()
+        self.outcomes = ExchangeResults(has_own_data=manifest.has_own_data, clips=manifest.learns_from_all)
         self.gain: float | None = None
         self.members, self.ahead, self._stall = 1, 0, 0.0
         self._first_step, self.share = 0, 1.0
@@ -97,17 +97,17 @@ class Pacing:
 
     def begin(self, ready: TrainerReady) -> None:
         """Reset the measurements: the trainer may have restarted on another device."""
-        self.gauges, self.gain, self._first_step = Gauges(ready), None, ready.step
+        self.stats, self.gain, self._first_step = Stats(ready), None, ready.step
 
     def view(self) -> TogetherView:
-        gauges, budget, outcomes = self.gauges, self.budget, self.outcomes
-        apart = gauges.steps_apart
+        stats, budget, outcomes = self.stats, self.budget, self.outcomes
+        apart = stats.steps_apart
         return TogetherView(
             computers=self.speedup.computers,
             speedup=self.speedup.factor if outcomes.supports_speedup else None,
-            critical=None if gauges.signal is None else gauges.critical,
+            critical=None if stats.signal is None else stats.critical,
             gain=self.gain or 1.0,
-            interval_s=None if apart is None else (apart + (gauges.exchange_cost or 0.0)) * gauges.step_s,
+            interval_s=None if apart is None else (apart + (stats.exchange_cost or 0.0)) * stats.step_s,
             budget=budget.per_day if self._is_asked else 0,
             is_rationed=self._is_asked and budget.is_tight(),
             is_mixing=outcomes.is_mixing,
@@ -118,36 +118,36 @@ class Pacing:
 
     def on_trained(self, ctx: PacingContext, event: Trained) -> None:
         """Move the gain towards what the current members can support."""
-        gauges = self.gauges
-        steps = gauges.on_trained(ctx.now, event)
+        stats = self.stats
+        steps = stats.on_trained(ctx.now, event)
         if steps and not math.isfinite(event.loss):
             self._lower_gain()
-        if not steps or gauges.signal is None or self.gain is None:
+        if not steps or stats.signal is None or self.gain is None:
             return
         working = [entry for entry in ctx.reports.entries() if ctx.is_working(entry.report.sender)]
-        self.members, apart = 1 + len(working), gauges.steps_apart
+        self.members, apart = 1 + len(working), stats.steps_apart
         if not working:
-            gauges.on_alone()
+            stats.on_alone()
             self.outcomes.on_alone()
         if not self._scales:
             return
         apart = rule.TUNING_APART if apart is None and self._manifest.traits.fine_tunes else apart
-        rates = gauges.rates(working, SPEED_WINDOW_S)
+        rates = stats.rates(working, SPEED_WINDOW_S)
         speeds = {
-            one.report.sender: rate * gauges.step_s for one, rate in zip(working, rates, strict=True) if rate
+            one.report.sender: rate * stats.step_s for one, rate in zip(working, rates, strict=True) if rate
         }
         self._unlike = {
             peer: speed for peer, speed in speeds.items() if not 1 / rule.UNLIKE < speed < rule.UNLIKE
         }
-        aim = rule.gain_max(self._contributing(working), apart, gauges.critical)
+        aim = rule.gain_max(self._contributing(working), apart, stats.critical)
         if not self.outcomes.is_mixing:
             self.speedup.interrupt()
         # While the gain is below its aim, the others' batches lower the noise, which is worth as much.
-        self.speedup.add(ctx.now, steps, gauges, gauges.rates(working), aim)
+        self.speedup.add(ctx.now, steps, stats, stats.rates(working), aim)
         planned = self._manifest.steps or ctx.count.planned or math.inf
         left = 1 - (ctx.count.total if ctx.count.planned else event.step + self.ahead) / planned
         first, fine_tunes = self._first_step + self.ahead, self._manifest.traits.fine_tunes
-        risen = steps / rule.rise_steps(first, is_muon=gauges.is_muon, fine_tunes=fine_tunes)
+        risen = steps / rule.rise_steps(first, is_muon=stats.is_muon, fine_tunes=fine_tunes)
         self.gain = rule.next_gain(self.gain, aim / self._caution, self.members, risen, left)
 
     def _contributing(self, working: list[StoredReport]) -> float:
@@ -171,7 +171,7 @@ class Pacing:
         A member that was away, or is slow, has taken few steps. At the high learning rate of its own step
         count it would undo what its partners gain from their lower one.
         """
-        step = self.gauges.step
+        step = self.stats.step
         reported = median_high([entry.report.message.step for entry in ctx.reports.entries()] or [0])
         lag = min(age, round(AGE_SLACK * reported)) - step
         self.ahead = lag if lag > self.stale_steps else 0  # a smaller lag is normal between exchanges
@@ -182,7 +182,7 @@ class Pacing:
         """The lag, in steps, from which weights hardly count."""
         if not self._scales or self._manifest.has_own_data or self._manifest.learns_from_all:
             return math.inf  # members' data differ, so one member's steps cannot replace another's
-        apart = self.gauges.steps_apart
+        apart = self.stats.steps_apart
         if apart is None and not self._first_step:
             return math.inf  # any lag may be normal, unless this member is back from an absence
         return rule.STALE * max(apart or 0.0, rule.STALE_INTERVAL_MIN)
@@ -204,19 +204,19 @@ class Pacing:
 
     def on_merged(self, now: Seconds, sent_bytes: float) -> None:
         """Record a merge with peers' work and the bytes sent for it."""
-        self.gauges.on_merged()
+        self.stats.on_merged()
         self.outcomes.on_merged()
         self.budget.spend(now, sent_bytes)
 
     def on_cycle(self, members: int) -> None:
         """Record that peers' work went into every fragment, for a strategy that sets its own pace."""
-        self.gauges.on_merged()
+        self.stats.on_merged()
         self.outcomes.on_merged()
         self.members, self._is_asked = members, True
 
     def on_alone(self) -> None:
         """Record steps without a partner, for the same kind of strategy."""
-        self.gauges.on_alone()
+        self.stats.on_alone()
         self.outcomes.on_alone()
         self.speedup.interrupt()
 
@@ -230,8 +230,8 @@ class Pacing:
             overlaps: whether training continues during the transfer.
             fragments: the last exchange sent only one in so many.
         """
-        gauges = self.gauges
-        if not gauges.step_s or self._manifest.formation != "static":
+        stats = self.stats
+        if not stats.step_s or self._manifest.formation != "static":
             return usual
         self._is_asked = True
         usual = min(usual, rule.TUNING_APART) if self._manifest.traits.fine_tunes else usual
@@ -242,33 +242,33 @@ class Pacing:
         if (plan := self._manifest.plan) and plan.exchange_s:  # members have agreed to its traffic
             steps, least_s = plan.exchange_steps, max(least_s, plan.exchange_s / fragments)
         # Members with different validation data reject each other more after short rounds (measured).
-        elif learns_from_all or (gauges.signal is not None and self._manifest.has_comparable_losses):
-            cost, is_slow = gauges.exchange_cost or 0.0, bool(gauges.bandwidth)
-            best = rule.interval(cost, self.members, gauges.step, overlaps=overlaps, is_slow=is_slow)
+        elif learns_from_all or (stats.signal is not None and self._manifest.has_comparable_losses):
+            cost, is_slow = stats.exchange_cost or 0.0, bool(stats.bandwidth)
+            best = rule.interval(cost, self.members, stats.step, overlaps=overlaps, is_slow=is_slow)
             shortest_s = PAIR_INTERVAL_MIN_S if self.members <= 2 else INTERVAL_MIN_S
             if learns_from_all:
                 best = max(best, min(usual, rule.DIFFERENT_APART))
                 best = min(best, rule.apart_max(self._manifest.steps, self._manifest.traits.exchanges_min))
-            steps = max(best, shortest_s / gauges.step_s)
+            steps = max(best, shortest_s / stats.step_s)
             steps *= 1.0 if learns_from_all else rule.STALLED**self._stall
-        return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)
+        return min(round(max(steps, least_s / stats.step_s)), STEPS_MAX)
 
     def follow(self, ctx: PacingContext, named: int, usual: int) -> int:
         """Return the steps of a round for which the coordinator requested `named`, or 0 if it has not."""
-        step_s, self._is_asked = self.gauges.step_s, True
+        step_s, self._is_asked = self.stats.step_s, True
         if ctx.is_alone() or not step_s:
             return self.round_steps(ctx, named or usual)
         return self.within_budget(math.ceil(self.share * (named or usual)))
 
     def within_budget(self, steps: int) -> int:
         """Lengthen a round as far as the traffic budget requires."""
-        step_s, self._is_asked = self.gauges.step_s, True
+        step_s, self._is_asked = self.stats.step_s, True
         least = round(self.budget.interval_s() / step_s) if step_s else 0
         return min(max(steps, least), STEPS_MAX)
 
     def round_steps(self, ctx: PacingContext, usual: int) -> int:
         """Lengthen the rounds of a lone node, for which the work between rounds is wasted."""
-        step_s = self.gauges.step_s
+        step_s = self.stats.step_s
         if not step_s or usual * step_s >= ALONE_S or self._manifest.formation != "static":
             return usual
         return min(round(ALONE_S / step_s), STEPS_MAX) if ctx.is_alone() else usual
@@ -283,7 +283,7 @@ class Pacing:
     @property
     def difference_codec(self) -> str | None:
         """The codec for weight deltas; None uses the manifest's."""
-        gauges = self.gauges
-        line = min(self.budget.upload or math.inf, gauges.bandwidth or math.inf)
-        is_slow = gauges.numbers / line > max(SLOW_LINK_STEPS * gauges.step_s, 1.0)
+        stats = self.stats
+        line = min(self.budget.upload or math.inf, stats.bandwidth or math.inf)
+        is_slow = stats.numbers / line > max(SLOW_LINK_STEPS * stats.step_s, 1.0)
         return "topk10" if self.weights_codec and is_slow else self.weights_codec

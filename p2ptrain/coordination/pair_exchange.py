@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from p2ptrain.coordination.averaging_rule import LATE_FRAGMENTS
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
-from p2ptrain.coordination.outcomes import Outcome
+from p2ptrain.coordination.outcomes import ExchangeResult
+from p2ptrain.coordination.stats import SLOW_TRANSFER_S
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.inputs import FetchFailed, LearnFailed, PeerDown, Published, TimerFired
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
@@ -79,7 +79,7 @@ class Receipt(Message, frozen=True):
     """
 
     blob: BlobName
-    outcome: Annotated[int, Meta(ge=0, le=max(Outcome).value)]
+    outcome: Annotated[int, Meta(ge=0, le=max(ExchangeResult).value)]
 
 
 class Meeting(Struct):
@@ -144,7 +144,7 @@ def requested(now: Seconds, sender: PeerId, swap: Swap) -> Meeting:
     return replace(meeting, their_age=swap.age, theirs=offer_of(swap))
 
 
-def receipt(meeting: Meeting, outcome: Outcome) -> list[Effect]:
+def receipt(meeting: Meeting, outcome: ExchangeResult) -> list[Effect]:
     """Tell the partner of a swap what became of its snapshot, if there was one to download."""
     if meeting.theirs is None:
         return []

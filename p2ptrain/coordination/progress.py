@@ -289,7 +289,7 @@ class Progress:
 
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Return a request for steps, with the gain that averaging with peers allows."""
-        gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.gauges.steps_apart or 0)
+        gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.stats.steps_apart or 0)
         return msgspec.structs.replace(
             self.train(ctx, steps),
             gain=gain,

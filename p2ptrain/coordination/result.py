@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain.coordination.chat_steps import Unseen
+from p2ptrain.coordination.comparison import Metrics, PeerMetrics
 from p2ptrain.coordination.different_data.scores import Overall
-from p2ptrain.coordination.figures import Figure, Figures
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import TAG_BYTES, Candidate, Offer
 from p2ptrain.protocol.types import BlobId
@@ -46,14 +46,14 @@ class Best(Struct, frozen=True):
     accuracy: float | None = None
     step: int | None = None
     work: int = 0
-    verdicts: Figures = {}
+    verdicts: PeerMetrics = {}
     overall: Overall | None = None
-    estimates: Figures = {}
+    estimates: PeerMetrics = {}
     solution: Solution | None = None
 
     @property
-    def figure(self) -> Figure:
-        return Figure(self.offer.loss, self.accuracy)
+    def metrics(self) -> Metrics:
+        return Metrics(self.offer.loss, self.accuracy)
 
 
 class Last(Struct, frozen=True):
@@ -135,12 +135,12 @@ class Result(Struct, frozen=True):
     is_final: bool = False
     may_be_outdated: bool = True
     later_loss: float | None = None
-    test: Figure | None = None
+    test: Metrics | None = None
     data: str = ""
     settled: Settled | None = None
     unseen: Unseen | None = None
     tested: Tested | None = None
-    to_beat: Figure | None = None
+    to_beat: Metrics | None = None
 
     @property
     def kept(self) -> Best | None:

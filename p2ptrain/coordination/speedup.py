@@ -5,7 +5,7 @@ on n batches is worth 1 / (s + (1 - s) / n) steps on one (McCandlish 2018, arXiv
 `p2ptrain bench together` prints this estimate beside the true speedup.
 """
 
-from p2ptrain.coordination.gauges import Gauges
+from p2ptrain.coordination.stats import Stats
 from p2ptrain.protocol.types import Seconds
 
 DRIFT_STEPS, MUON_DRIFT_STEPS = 150, 32
@@ -43,24 +43,24 @@ class Speedup:
         """Exclude the time until the next steps, which the swarm did not cause."""
         self._at = None
 
-    def add(self, now: Seconds, steps: int, gauges: Gauges, rates: list[float | None], usable: float) -> None:
+    def add(self, now: Seconds, steps: int, stats: Stats, rates: list[float | None], usable: float) -> None:
         """Record the local steps since the last call.
 
         `rates` holds each partner's steps a second, where None assumes the local speed. At most `usable`
         members' batches count.
         """
         before, self._at = self._at, now if rates else None
-        if before is None or now <= before or not rates or gauges.signal is None:
+        if before is None or now <= before or not rates or stats.signal is None:
             return
         own = steps / (now - before)
         speeds = [own, *(own if rate is None else min(rate, FASTER_MAX * own) for rate in rates)]
         # Weighted by work done: one fast member among slow ones sets the pace, and scatter hardly counts.
         pace = sum(speed * speed for speed in speeds) / sum(speeds)
         batches = min(sum(speeds) / pace, usable)
-        apart = gauges.steps_apart or 0.0
-        drift = apart / (apart + (MUON_DRIFT_STEPS if gauges.is_muon else DRIFT_STEPS))
-        shared = gauges.signal + drift * (1 - gauges.signal)
-        factor = max(own, pace / (shared + (1 - shared) / batches)) * gauges.step_s
+        apart = stats.steps_apart or 0.0
+        drift = apart / (apart + (MUON_DRIFT_STEPS if stats.is_muon else DRIFT_STEPS))
+        shared = stats.signal + drift * (1 - stats.signal)
+        factor = max(own, pace / (shared + (1 - shared) / batches)) * stats.step_s
         self._record(now - before, steps, factor, len(speeds))
 
     def add_factor(self, now: Seconds, steps: int, factor: float, computers: int) -> None:

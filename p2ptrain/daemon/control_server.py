@@ -24,7 +24,7 @@ from p2ptrain.control import api
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
 from p2ptrain.daemon.page.swarm_page import SwarmPage
 from p2ptrain.daemon.peers.invites import Invites, entry_points
-from p2ptrain.daemon.peers.peer_book import apply_peer_command
+from p2ptrain.daemon.peers.peer_registry import apply_peer_command
 from p2ptrain.daemon.peers.public_invite import invite_to_pass_on
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.recorder import WatchFeed

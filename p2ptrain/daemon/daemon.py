@@ -20,7 +20,7 @@ from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.page.swarm_page import SwarmPage
 from p2ptrain.daemon.peers.briefing import Briefing
 from p2ptrain.daemon.peers.network import SwarmNetwork
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.daemon.peers.reachability import given_addresses
 from p2ptrain.daemon.peers.uplink import UplinkMeter, spare_the_line
 from p2ptrain.daemon.public.credit import CreditService
@@ -28,7 +28,7 @@ from p2ptrain.daemon.reporting.highlights import Highlights
 from p2ptrain.daemon.reporting.logs import log_loop_error, logger
 from p2ptrain.daemon.reporting.progress import ProgressTracker
 from p2ptrain.daemon.reporting.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
-from p2ptrain.daemon.reporting.run_summary.service import AccountService
+from p2ptrain.daemon.reporting.run_status.service import RunStatusService
 from p2ptrain.daemon.reporting.status import Components, StatusReporter
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors.reader import SystemSensors
@@ -44,7 +44,7 @@ from p2ptrain.daemon.training.trainer import HANGS_S, NoTrainer, TrainerProcess,
 from p2ptrain.home import consent, snapshots, stages
 from p2ptrain.home import damage as home_damage
 from p2ptrain.home.config import Config, stays_awake, without_training_rules
-from p2ptrain.home.history import History
+from p2ptrain.home.history import MetricsWriter
 from p2ptrain.home.home import Home
 from p2ptrain.home.journal import Header, Journal
 from p2ptrain.home.result import ResultFile
@@ -128,7 +128,7 @@ class Daemon:
         self._manifest = folder.manifest()
         self._stage = folder.stage()
         self._notes = NoteLog()
-        self._book = PeerBook(home.peers)
+        self._book = PeerRegistry(home.peers)
         self._background = Background()
         self._stopping = asyncio.Event()
         self._skip_checkpoint = self.has_new_goal = False
@@ -323,7 +323,7 @@ class Daemon:
             meter,
             self._rates,
             self._watch_feed,
-            History(folder.path, logger.warning) if trains else None,
+            MetricsWriter(folder.path, logger.warning) if trains else None,
         )
         clear_parts(folder.blobs)
 
@@ -432,7 +432,7 @@ class Daemon:
             progress=self._progress,
         )
         self._briefing = Briefing(self._network, self._driver.feed)
-        self._account = AccountService(parts, self._briefing.trusted, lambda: meter.exchanges)
+        self._account = RunStatusService(parts, self._briefing.trusted, lambda: meter.exchanges)
         self._outcomes = OutcomeExchange(parts, self._result, self._background)
         self._page = SwarmPage(parts, self._identity)
         self._page.configure(self._config)
@@ -509,7 +509,7 @@ class Daemon:
             if self._skip_checkpoint or self.has_new_goal or loop_time() >= began + self._hand_over_s:
                 self._driver.feed(inputs.Leaving())
             await asyncio.sleep(0.1)
-        if self._driver.node.context.board.is_stranded:
+        if self._driver.node.context.shared_state.is_stranded:
             with contextlib.suppress(OSError):
                 durable.mark(self._home.unsent)
 

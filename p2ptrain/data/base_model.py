@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain.data import company, licence
+from p2ptrain.data import licence, other_members
 from p2ptrain.data.loaders import files
 from p2ptrain.data.own_files import PretrainedConfig
 from p2ptrain.data.sources.reading_report import notify
@@ -164,7 +164,7 @@ def _repository(cfg: PretrainedConfig) -> str:
 
 def _is_typed(cfg: PretrainedConfig) -> bool:
     """Return whether this user has named the model: as a swarm's founder, or for one that is to come."""
-    return company.is_founder() if company.is_member() else not cfg.base
+    return other_members.is_founder() if other_members.is_member() else not cfg.base
 
 
 def _snapshot(cfg: PretrainedConfig, wanted: list[str], *, is_ours: bool = False) -> Path:

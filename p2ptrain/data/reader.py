@@ -94,11 +94,11 @@ def _show_once(_folder: Path, title: str, *lines: str) -> None:
 
 
 def _texts(collection: Collection) -> dict[str, documents.Text]:
-    texts, account = documents.divide(collection)
+    texts, report = documents.divide(collection)
     title = "{} for training, {} for validation, {} for testing".format(
         *(human_bytes(one.size) for one in texts.values())
     )
-    _show_once(collection.folder, title, *account.lines())
+    _show_once(collection.folder, title, *report.lines())
     return texts
 
 
@@ -240,21 +240,21 @@ def _hub_sample(cfg: Config, surveyed: Survey, context_max: int) -> tuple[int, l
     records = surveyed.sample.file.read_bytes().split(END)[:-1]
     encoder = vocabulary.chat_encoder(cfg)
     records = records[:: 1 + len(records) // SAMPLE_RECORDS]
-    account = ReadingReport()
+    report = ReadingReport()
     sample = []
     for record in records:
         try:
-            note = partial(account.note, "record")
+            note = partial(report.note, "record")
             sample.append(conversations.usable_tokens(encoder, record, cfg.context or context_max, note))
         except BadRecordError as error:
-            account.leave_out("record", str(error))
+            report.leave_out("record", str(error))
     if not sample:
         raise ConfigError(
-            f"no record of {cfg.source or 'a data set'} can be used", "; ".join(account.lines()[:3])
+            f"no record of {cfg.source or 'a data set'} can be used", "; ".join(report.lines()[:3])
         )
     context = cfg.context or examples.choose_context(list(map(len, sample)), context_max)
-    account.note("record", f"cut at {context} tokens", count=sum(len(one) > context for one in sample))
-    _show_once(surveyed.sample.file, f"tokenised a sample of {len(records):,} records", *account.lines())
+    report.note("record", f"cut at {context} tokens", count=sum(len(one) > context for one in sample))
+    _show_once(surveyed.sample.file, f"tokenised a sample of {len(records):,} records", *report.lines())
     return context, [one[:context] for one in sample]
 
 

@@ -8,7 +8,7 @@ from unicodedata import east_asian_width
 import msgspec
 
 from p2ptrain.control.api import Milestone, Setting, Status
-from p2ptrain.membership.credit.table import CreditRow, Figures, OwnCredit
+from p2ptrain.membership.credit.table import CreditRow, CreditTotals, OwnCredit
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol.types import clean
 
@@ -160,17 +160,17 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else "; not yet confirmed")
 
 
-def is_witnessed(figures: Figures) -> bool:
+def is_witnessed(figures: CreditTotals) -> bool:
     """Return whether a peer has vouched for anything. The examples are the member's own count."""
-    return figures != Figures(examples=figures.examples)
+    return figures != CreditTotals(examples=figures.examples)
 
 
-def checked(figures: Figures) -> str:
+def checked(figures: CreditTotals) -> str:
     """Format the work that passed spot checks, as in `2.5 million tokens`."""
     return _work(figures.checked, figures.checked_tokens)
 
 
-def in_model(figures: Figures) -> str:
+def in_model(figures: CreditTotals) -> str:
     return _work(figures.in_model, figures.in_model_tokens)
 
 

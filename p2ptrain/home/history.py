@@ -57,7 +57,7 @@ CORRUPTION_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLIT
 """The file is damaged or has another schema. Other errors come from the disk or another program."""
 
 
-HistoryEntry = Point | Turn | Sighting
+MetricsEntry = Point | Turn | Sighting
 
 
 def turn_of(note: Note, time: float, boot: int, step: int) -> Turn:
@@ -164,14 +164,14 @@ _TURNS = StructTable("turns", Turn)
 _SIGHTINGS = StructTable("sightings", Sighting)
 
 
-class History:
+class MetricsWriter:
     """Writes the history from a background thread, which also calls `warn`."""
 
     def __init__(self, folder: Path, warn: Callable[[str], None], points_max: int = POINTS_MAX) -> None:
         self._folder = folder
         self._warn = warn
         self._points_max = points_max
-        self._queue: SimpleQueue[HistoryEntry] = SimpleQueue()
+        self._queue: SimpleQueue[MetricsEntry] = SimpleQueue()
         self._closing = threading.Event()
         self._connection: sqlite3.Connection | None = None
         self._corruptions = 0
@@ -179,7 +179,7 @@ class History:
         self._thread = threading.Thread(target=self._write, name="history", daemon=True)
         self._thread.start()
 
-    def add(self, entry: HistoryEntry) -> None:
+    def add(self, entry: MetricsEntry) -> None:
         """Queue an entry without blocking."""
         if self._queue.qsize() < WAITING_MAX:
             self._queue.put(entry)
@@ -200,7 +200,7 @@ class History:
         if self._connection is not None:
             self._connection.close()
 
-    def _commit(self, entries: list[HistoryEntry]) -> bool:
+    def _commit(self, entries: list[MetricsEntry]) -> bool:
         """Write entries. Return False if the file was corrupt and the caller should retry with a new one.
 
         A full disk or a locked file does no damage: entries are dropped until it is resolved.
@@ -227,7 +227,7 @@ class History:
         self._has_gap = False
         return True
 
-    def _insert(self, connection: sqlite3.Connection, entry: HistoryEntry) -> None:
+    def _insert(self, connection: sqlite3.Connection, entry: MetricsEntry) -> None:
         if isinstance(entry, Turn):
             last = _TURNS.insert(connection, entry)
             connection.execute("DELETE FROM turns WHERE id <= ?", (last - TURNS_MAX,))

@@ -41,14 +41,14 @@ class Stored(Struct, frozen=True):
     """The swarm's goal, as `goal_of` gave it to the daemon."""
 
 
-class Standing(Struct, frozen=True, array_like=True):
+class RunProgress(Struct, frozen=True, array_like=True):
     """How far a member has come. `work` is in steps, as in `Best`."""
 
     rollbacks: Natural = 0
     is_final: bool = False
     work: Natural = 0
 
-    def is_ahead_of(self, other: Standing) -> bool:
+    def is_ahead_of(self, other: RunProgress) -> bool:
         """Return whether this member has come further than the other. None is ahead of a final one."""
         if self.rollbacks != other.rollbacks:
             return self.rollbacks > other.rollbacks
@@ -64,7 +64,7 @@ class Held(Struct, frozen=True, array_like=True):
     """
 
     stage: Natural
-    standing: Standing
+    standing: RunProgress
     parts: Annotated[tuple[Piece, ...], Meta(max_length=PARTS_MAX)]
     is_snapshot: bool = False
     goal: Annotated[bytes, Meta(max_length=TAG_BYTES)] = b""
@@ -136,10 +136,10 @@ def goal_of(folder: SwarmFolder) -> str:
     return repr((manifest.steps, manifest.tokens, manifest.target_loss))
 
 
-def standing(folder: SwarmFolder, result: Result, work: int = 0) -> Standing:
+def standing(folder: SwarmFolder, result: Result, work: int = 0) -> RunProgress:
     """Return how far this member has come. `work` is that of its present weights, if it is known."""
     is_lengthened = result.settled is not None and result.settled.goal != goal_digest(folder.manifest())
-    return Standing(
+    return RunProgress(
         snapshots.read(folder).count, result.is_final and not is_lengthened, max(work, result.work)
     )
 

@@ -43,7 +43,7 @@ def in_stage(signed: SignedEntry, stage: int) -> Entry:
     entry = signed.entry
     if signed.stage == stage:
         return entry
-    return Entry(entry.author) if entry.lesson or entry.learnt else replace(entry, tuned=None)
+    return Entry(entry.author) if entry.local_round or entry.learnt else replace(entry, tuned=None)
 
 
 class SummaryStore:

@@ -59,7 +59,7 @@ from p2ptrain.home.decisions import Decisions
 from p2ptrain.home.home import AlreadyRunningError, Home, lock_for_migration
 from p2ptrain.migrations import folder as migration
 from p2ptrain.migrations.manifest import of_stage, read_manifest
-from p2ptrain.net.admission.admitting import Admission, AdmissionBook, Welcome, decode_book
+from p2ptrain.net.admission.admitting import Admission, AdmissionRegistry, Welcome, decode_book
 from p2ptrain.net.admission.invite import Invite, decode_invite
 from p2ptrain.net.admission.revocations import Revocations, read_revocations
 from p2ptrain.net.admission.succession import OwnerVote, VoteTally, decode_votes
@@ -263,9 +263,9 @@ class SwarmFolder:
         issuer = self.issuer()
         return Admission(issuer, self.admitted(), self.save_admitted, lambda _: False) if issuer else None
 
-    def admitted(self) -> AdmissionBook:
+    def admitted(self) -> AdmissionRegistry:
         path = self.path / "admissions"
-        return _load(path, decode_book) if path.exists() else AdmissionBook()
+        return _load(path, decode_book) if path.exists() else AdmissionRegistry()
 
     def state(self) -> bytes:
         """Read the swarm's signed state, which is empty until the root key signs one."""
@@ -376,7 +376,7 @@ class SwarmFolder:
     def save_membership(self, membership: Membership) -> None:
         durable.write(self.path / "membership", membership.encode())
 
-    def save_admitted(self, book: AdmissionBook) -> None:
+    def save_admitted(self, book: AdmissionRegistry) -> None:
         durable.write(self.path / "admissions", book.encode())
 
     def save_removal(self, raw: bytes) -> None:

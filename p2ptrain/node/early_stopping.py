@@ -224,7 +224,7 @@ class EarlyStopping:
             reports = (entry.report for entry in ctx.reports.entries())
             steps = [one.message.step - waited for one in reports if ctx.is_working(one.sender)]
             patience = max(patience, median_low(steps or [0]) / 2)
-        waited_s: Seconds = waited * pacing.gauges.step_s or math.inf  # pipeline steps are not timed
+        waited_s: Seconds = waited * pacing.stats.step_s or math.inf  # pipeline steps are not timed
         stall = min(1.0, waited / patience, record.reports / PATIENCE_REPORTS, waited_s / PATIENCE_S)
         pacing.on_stall(stall)
         return stall == 1

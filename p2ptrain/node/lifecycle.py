@@ -7,10 +7,10 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from p2ptrain.coordination.board import Transfer
 from p2ptrain.coordination.chat_steps import ChatsView
 from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.coordination.pacing import TogetherView
+from p2ptrain.coordination.shared_state import Transfer
 from p2ptrain.protocol.types import Seconds, plural
 
 TEST_TAG = "node:test"

@@ -6,10 +6,10 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.board import PAUSE_MAX_S, STOP_MAX_S
 from p2ptrain.coordination.contract import Learned, PeerMessage
 from p2ptrain.coordination.outer import NEWS
 from p2ptrain.coordination.result import Result
+from p2ptrain.coordination.shared_state import PAUSE_MAX_S, STOP_MAX_S
 from p2ptrain.membership import membership, report_gossip, step_count
 from p2ptrain.membership.directory import Members, SignedContact
 from p2ptrain.membership.report_gossip import ReportGossip
@@ -80,7 +80,7 @@ class Node(StrategyRunner):
     @property
     def work(self) -> int:
         """The steps in the weights here, which under `diloco` are those of all members; 0 if not known."""
-        return (self.context.board.steps or 0) if self._setup.manifest.has_history else self._run.step
+        return (self.context.shared_state.steps or 0) if self._setup.manifest.has_history else self._run.step
 
     @property
     def setup(self) -> NodeSetup:
@@ -138,18 +138,18 @@ class Node(StrategyRunner):
             trained_alone=self._trained_alone,
             partners=len(self._membership.partners(now)) if is_plain else None,
             swarm_step=self.context.count.claimed,
-            lost_steps=self.context.board.lost_steps,
-            download=self.context.board.transfer if self.strategy else None,
+            lost_steps=self.context.shared_state.lost_steps,
+            download=self.context.shared_state.transfer if self.strategy else None,
             is_handing_over=self._departure is not None,
-            is_current=self.context.board.is_current and self.strategy is not None,
-            gpu_fault=self.context.board.gpu_fault if self.strategy else "",
-            rollbacks=self.context.board.rollbacks,
-            rolled_back_steps=self.context.board.rolled_back_steps,
+            is_current=self.context.shared_state.is_current and self.strategy is not None,
+            gpu_fault=self.context.shared_state.gpu_fault if self.strategy else "",
+            rollbacks=self.context.shared_state.rollbacks,
+            rolled_back_steps=self.context.shared_state.rolled_back_steps,
             last_move=_describe(self._last_move),
             adopted_from=self._last_move.source if self._last_move else "",
             overall=self._ending.overall(now),
             has_own_data=self._setup.manifest.has_own_data,
-            race=self.context.board.race,
+            race=self.context.shared_state.race,
             chats=self._outer.chats(),
         )
 
@@ -170,13 +170,13 @@ class Node(StrategyRunner):
 
     def warnings(self) -> tuple[str, ...]:
         """Describe what keeps this node and the others from training one model."""
-        rate = filter(None, [self.context.board.rate_hint])
+        rate = filter(None, [self.context.shared_state.rate_hint])
         return (*rate, *self._exchange_warnings(), *self._ending.warnings(), *self._outer.warnings())
 
     def _exchange_warnings(self) -> tuple[str, ...]:
         context = self.context
         if self.state is State.SERVING:
-            return context.board.warnings
+            return context.shared_state.warnings
         if (
             self.state is not State.TRAINING
             or not self._run.trains
@@ -184,7 +184,7 @@ class Node(StrategyRunner):
         ):
             return ()
         if context.manifest.has_history:  # its rounds know better why work is lost
-            return context.board.warnings
+            return context.shared_state.warnings
         problems = () if context.is_alone() else context.pacing.outcomes.problems()
         is_doubted = (
             context.count.planned and context.count.claimed >= context.count.planned > context.count.total
@@ -195,7 +195,7 @@ class Node(StrategyRunner):
         contact, entry = self._membership.contact(peer), self._reports.of(peer)
         record = self._reputation.of(peer)
         error = "" if record.is_banned else self._membership.trouble(peer)
-        if peer in self.context.board.failing:
+        if peer in self.context.shared_state.failing:
             error = error or "fails spot checks, so its updates are left out"
         report = entry.report.message if entry else None
         return PeerView(
@@ -423,7 +423,7 @@ class Node(StrategyRunner):
             self._awaits_steps = False
             self.context.pacing.on_trained(self.context, event)
         else:
-            self.context.pacing.gauges.step = event.step
+            self.context.pacing.stats.step = event.step
         then = self._requests.asker_of(TRAIN_TAG)
         return [*counted, *(self._to_asker(then, event) if then else self._to_strategy(event))]
 
@@ -464,7 +464,9 @@ class Node(StrategyRunner):
         if event.key == _DEPARTURE_TIMER:
             return self._depart()
         if event == SAVE_NOW:
-            is_unsaved = self._run.step != self._saved_step or self.context.board.steps != self._saved_work
+            is_unsaved = (
+                self._run.step != self._saved_step or self.context.shared_state.steps != self._saved_work
+            )
             return self._checkpoint() if is_unsaved else []
         if event.key == CHECKPOINT_TIMER:
             return self._on_checkpoint_timer()
@@ -484,7 +486,7 @@ class Node(StrategyRunner):
     def _on_resumed(self, _: inputs.Resumed) -> list[Effect]:
         if isinstance(self._departure, inputs.Paused):
             self._departure = None
-            self.context.board.is_leaving = False
+            self.context.shared_state.is_leaving = False
         self._transition(Trigger.RESUME)
         self._run.must_rest = False
         if not self._run.has_trainer or self.state is not State.STARTING:
@@ -513,16 +515,16 @@ class Node(StrategyRunner):
         return []
 
     def _on_briefed(self, event: inputs.Briefed) -> list[Effect]:
-        self.context.board.brief = event
+        self.context.shared_state.brief = event
         return []
 
     def _on_recalled(self, event: inputs.Recalled) -> list[Effect]:
-        self.context.board.set_catalogue(event.register)
+        self.context.shared_state.set_catalogue(event.register)
         self.context.result = Result.decode(event.result)
         return []
 
     def _on_metered(self, event: inputs.Metered) -> list[Effect]:
-        self.context.board.meter = event
+        self.context.shared_state.meter = event
         return []
 
     def _on_leaving(self, event: inputs.Leaving) -> list[Effect]:
@@ -533,7 +535,7 @@ class Node(StrategyRunner):
     @property
     def _owes(self) -> bool:
         """Whether work that only this member has is on its way to another."""
-        return self.context.board.owes and self.strategy is not None and not self._stopping.has_stopped
+        return self.context.shared_state.owes and self.strategy is not None and not self._stopping.has_stopped
 
     def _begin_departure(self, event: inputs.Paused | inputs.Leaving, most_s: Seconds) -> list[Effect]:
         """Begin a stop or a pause.
@@ -546,7 +548,7 @@ class Node(StrategyRunner):
             return []
         if isinstance(event, inputs.Paused):
             context.paused = False
-        context.board.is_leaving = True
+        context.shared_state.is_leaving = True
         effects = self._to_strategy(_NUDGE)
         self._hands_over = self._owes
         if self._hands_over:
@@ -560,12 +562,12 @@ class Node(StrategyRunner):
         effects: list[Effect] = []
         if self._hands_over:
             effects += [
-                Note("not_handed_over" if context.board.is_stranded else "handed_over"),
+                Note("not_handed_over" if context.shared_state.is_stranded else "handed_over"),
                 *self._checkpoint(),
             ]
         self._departure = None
-        self._hands_over = context.board.is_leaving = False
-        context.board.set_owes(False)
+        self._hands_over = context.shared_state.is_leaving = False
+        context.shared_state.set_owes(False)
         if isinstance(event, inputs.Paused):
             context.paused = self.state is State.PAUSED
             return [*effects, *self._repeat_report()]
@@ -577,7 +579,7 @@ class Node(StrategyRunner):
         """Save a checkpoint if anything may have changed."""
         context = self.context
         later = self._saves.postponed(
-            context.now, context.pacing.gauges.step_s, is_shared=context.board.is_shared
+            context.now, context.pacing.stats.step_s, is_shared=context.shared_state.is_shared
         )
         if later is not None and self.state is State.TRAINING:
             return [later]

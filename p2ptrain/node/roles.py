@@ -13,10 +13,10 @@ from p2ptrain.coordination.budget import DAY_S
 from p2ptrain.coordination.claims import TOLERANCE, claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.download_queue import OfferBackoff
-from p2ptrain.coordination.gauges import Gauges
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.pacing import SPEED_WINDOW_S
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.stats import Stats
 from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, Note, OptimizerState, SetTimer
 from p2ptrain.protocol.inputs import Assigned, Evaluated, LearnFailed, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
@@ -111,7 +111,7 @@ class RoleChooser:
         self.speed: float | None = None
         self.partners: list[PeerId] = []
         self._retries = 0
-        self._peers = Gauges()
+        self._peers = Stats()
         self.step_s: Seconds = 0.0
         self._steady_at: Seconds = 0.0
         self._retry_at: Seconds = math.inf
@@ -129,7 +129,7 @@ class RoleChooser:
     @property
     def step_us(self) -> int:
         """The step time to report. Where members wait for each other, their progress does not show it."""
-        return round(1e6 * self._ctx.pacing.gauges.step_s) if self._ctx.manifest.strategy in WAITING else 0
+        return round(1e6 * self._ctx.pacing.stats.step_s) if self._ctx.manifest.strategy in WAITING else 0
 
     def on_train(self, steps: int) -> None:
         """Record the start of a round. On a very slow computer, the first one can take hours."""
@@ -145,7 +145,7 @@ class RoleChooser:
             self.role = given.setting if is_possible else "keeper"
         elif was_set or (now >= self._retry_at and not has_run_ended(ctx)):
             self._change(now, "trainer")
-            self._peers, self.speed = Gauges(), None
+            self._peers, self.speed = Stats(), None
         elif self.role == "keeper":
             return
         elif not given.fits and len(ctx.membership.members) > 1:  # alone, the error is more useful
@@ -177,7 +177,7 @@ class RoleChooser:
         working = [entry for entry in ctx.reports.entries() if ctx.is_working(entry.report.sender)]
         if self.assignment.trains:
             began, steps = self._round
-            self.step_s = ctx.pacing.gauges.step_s or max(0.0, now - began) / steps
+            self.step_s = ctx.pacing.stats.step_s or max(0.0, now - began) / steps
         # Speeds are claims, so most peers must agree. One that has just arrived makes no claim yet.
         rates, factor = [], WAIT_FACTOR if ctx.manifest.strategy in WAITING else 1.0
         for entry, rate in zip(working, self._peers.rates(working, SPEED_WINDOW_S), strict=True):

@@ -8,8 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy, tested_on
-from p2ptrain.coordination.gauges import Transferred
 from p2ptrain.coordination.outer import GO_ON, BuildOuter, OuterEvent, OuterStrategy, StepsEnded
+from p2ptrain.coordination.stats import Transferred
 from p2ptrain.membership.blob_index import TOO_LARGE, BlobIndex
 from p2ptrain.membership.directory import Members
 from p2ptrain.membership.membership import Membership
@@ -157,7 +157,7 @@ class StrategyRunner:
     def _checkpoint(self) -> list[Effect]:
         if self.strategy is None or not self._run.has_trainer:
             return []
-        self._saved_work = self.context.board.steps
+        self._saved_work = self.context.shared_state.steps
         memory = self.context.count.memory(self._stopping.memory(self.strategy.memory()))
         memory = self.context.scores.memory(memory)
         return [Checkpoint(memory if len(memory) <= limits.MEMORY_BYTES_MAX else b"")]
@@ -186,7 +186,7 @@ class StrategyRunner:
     def _to_strategy(self, event: Event) -> list[Effect]:
         context, stopping = self.context, self._stopping
         if type(event) in TRANSFERRED:
-            context.pacing.gauges.on_transferred(context.now, cast("Transferred", event))
+            context.pacing.stats.on_transferred(context.now, cast("Transferred", event))
         if self.strategy is None:
             return []
         requested = [] if stopping.has_stopped else self.strategy.handle(context, event)
@@ -210,7 +210,7 @@ class StrategyRunner:
         if self.state is State.PAUSED:
             self._postponed = effect
             return []
-        self.context.pacing.gauges.on_train(self.context.now)
+        self.context.pacing.stats.on_train(self.context.now)
         self.roles.on_train(effect.steps)
         self._awaits_steps = self.state is State.TRAINING
         return [effect] if self._awaits_steps else []
@@ -244,11 +244,11 @@ class StrategyRunner:
             lie = [Accuse(effect.sources[0], Offence.BAD_WEIGHTS, refusal)] if refusal is TOO_LARGE else []
             charged = self._grant(cast("list[Effect]", lie))
             return [*charged, *self._to_strategy(inputs.FetchFailed(effect.blob, refusal))]
-        self.context.pacing.gauges.on_transfer(self.context.now, effect.blob, effect.size_bytes)
+        self.context.pacing.stats.on_transfer(self.context.now, effect.blob, effect.size_bytes)
         return [] if self._requests.is_downloading(effect.blob) else [effect]
 
     def _reduce(self, effect: Reduce) -> list[Effect]:
-        self.context.pacing.gauges.on_transfer(self.context.now, effect.tag)
+        self.context.pacing.stats.on_transfer(self.context.now, effect.tag)
         return [effect]
 
     def _report(self, effect: SendReport) -> list[Effect]:

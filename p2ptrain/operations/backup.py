@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from p2ptrain.daemon.peers.invites import Invites
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.daemon.public.servers import ServerList
 from p2ptrain.daemon.public.unpaired import paired_options
 from p2ptrain.data.personal import rules
@@ -263,7 +263,7 @@ _READERS: dict[str, Callable[[SwarmFolder], object]] = {
     "servers": lambda folder: ServerList(folder).all(),
     "paired": paired_options,
     "credit": lambda _: None,  # the daemon recovers it from other members
-    _BANS: lambda home: PeerBook(home.path / _BANS),
+    _BANS: lambda home: PeerRegistry(home.path / _BANS),
 }
 """The files that change after a backup, each with a function that fails if it is damaged."""
 

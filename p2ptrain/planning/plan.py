@@ -63,7 +63,7 @@ FILLED_SHARE = 0.85
 """A text fills the hours if it lasts for this share of them."""
 
 
-class Wishes(Struct, frozen=True, kw_only=True):
+class PlanOptions(Struct, frozen=True, kw_only=True):
     """What the user said about a run.
 
     tokens: its length; None lets the plan choose, and 0 leaves the manifest as it is.
@@ -86,7 +86,7 @@ class Wishes(Struct, frozen=True, kw_only=True):
     on_base: Callable[[bases.Recommendation], None] | None = None
 
 
-def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wishes) -> Manifest:
+def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, plan_options: PlanOptions) -> Manifest:
     """Complete a manifest of a task that reads files. `local` holds this computer's device and limits.
 
     Raises:
@@ -97,35 +97,35 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
         manifest = _completed(manifest)
         return replace(manifest, plan=trial(manifest, hardware, local))
     cfg: text.Config = read_settings(text.Config, manifest.task_config, "the task text")
-    _check_group(manifest, cfg, wishes)
-    wishes = replace(wishes, group=wishes.group.counted if wishes.group else None)
-    may_recommend = wishes.has_text and wishes.tokens is None and not (cfg.model or cfg.size)
+    _check_group(manifest, cfg, plan_options)
+    plan_options = replace(plan_options, group=plan_options.group.counted if plan_options.group else None)
+    may_recommend = plan_options.has_text and plan_options.tokens is None and not (cfg.model or cfg.size)
     planner = _pretrained if cfg.model else _from_scratch
-    manifest, plan, text_bytes = planner(manifest, cfg, hardware, local, wishes)
-    planned = _with_length(manifest, plan, text_bytes, hardware, wishes)
-    if may_recommend and wishes.on_base and not hardware.given_step_s:
+    manifest, plan, text_bytes = planner(manifest, cfg, hardware, local, plan_options)
+    planned = _with_length(manifest, plan, text_bytes, hardware, plan_options)
+    if may_recommend and plan_options.on_base and not hardware.given_step_s:
         amount = Amount(text_bytes, plan.token_bytes)
-        if base := _recommended(manifest, planned, text.survey(cfg), amount, hardware, wishes):
-            wishes.on_base(base)
+        if base := _recommended(manifest, planned, text.survey(cfg), amount, hardware, plan_options):
+            plan_options.on_base(base)
     return planned
 
 
 def _with_length(
-    manifest: Manifest, plan: Plan, text_bytes: float, hardware: Hardware, wishes: Wishes
+    manifest: Manifest, plan: Plan, text_bytes: float, hardware: Hardware, plan_options: PlanOptions
 ) -> Manifest:
     """Choose the length, the strategy and the exchanges for a model whose step is known."""
-    cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
+    cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), plan_options.tokens
     manifest = with_traits(manifest)
     if manifest.summaries is Summaries.COMBINED:  # each member's own chats set its length
-        people = wishes.group.people if wishes.group else 0
+        people = plan_options.group.people if plan_options.group else 0
         return replace(manifest, plan=replace(plan, people=people, steps=manifest.steps or plan.steps))
     token_bytes = plan.token_bytes or text_plan.BYTES_PER_TOKEN
-    text_bytes *= _texts(cfg, wishes)
-    if (group := wishes.group) is not None:
+    text_bytes *= _texts(cfg, plan_options)
+    if (group := plan_options.group) is not None:
         plan = replace(plan, people=group.people, hours=group.hours, apart=group.apart)
-        plan = replace(plan, days=group.days if _texts(cfg, wishes) > 1 else 0.0)
+        plan = replace(plan, days=group.days if _texts(cfg, plan_options) > 1 else 0.0)
         tokens = tokens or text_plan.tokens_for_group(cfg, text_bytes / token_bytes, plan.step_s, group)
-        tokens = wishes.tokens or max(tokens, group.people * plan.steps * manifest.step_tokens)
+        tokens = plan_options.tokens or max(tokens, group.people * plan.steps * manifest.step_tokens)
     if tokens is None:
         tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s, token_bytes)
         tokens = plan.steps * manifest.step_tokens or tokens
@@ -134,20 +134,22 @@ def _with_length(
         manifest = replace(manifest, task_config=manifest.task_config | {"data_bytes": stored})
         share = STORED_SHARE if cfg.sources else stored / text_bytes  # a mix reads only a part of its data
         plan = replace(plan, step_bytes=share * token_bytes * manifest.step_tokens)
-    is_free = not (wishes.has_strategy or manifest.strategy_config or cfg.data == "own")
-    is_large = rounds.is_large(plan.parameters, plan.step_s, wishes.uplink, is_pretrained=bool(cfg.model))
-    if group or wishes.cycles or (is_free and is_large):
+    is_free = not (plan_options.has_strategy or manifest.strategy_config or cfg.data == "own")
+    is_large = rounds.is_large(
+        plan.parameters, plan.step_s, plan_options.uplink, is_pretrained=bool(cfg.model)
+    )
+    if group or plan_options.cycles or (is_free and is_large):
         manifest = replace(manifest, strategy="diloco")
-    plan = with_exchanges(plan, manifest, wishes.uplink)
+    plan = with_exchanges(plan, manifest, plan_options.uplink)
     # Steps on a partner's files do not replace those on one's own, and they may never be used here.
     counts_together = manifest.strategy in COUNT_TOKENS and cfg.data != "own"
-    if tokens and not (counts_together or group or wishes.cycles) and wishes.tokens is None:
+    if tokens and not (counts_together or group or plan_options.cycles) and plan_options.tokens is None:
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
-    is_chosen = cfg.data == "own" and cfg.form and wishes.tokens is None and manifest.steps
+    is_chosen = cfg.data == "own" and cfg.form and plan_options.tokens is None and manifest.steps
     examples = len(text.data(cfg, "train")) if is_chosen else 0
     plan = replace(plan, steps=manifest.steps if examples else 0, examples=examples)
-    manifest = with_cycles(replace(manifest, tokens=tokens, plan=plan), wishes.cycles)
-    if group is not None and wishes.tokens is None and cfg.data != "own":
+    manifest = with_cycles(replace(manifest, tokens=tokens, plan=plan), plan_options.cycles)
+    if group is not None and plan_options.tokens is None and cfg.data != "own":
         most = text_plan.passes_max(cfg) * text_bytes / token_bytes
         manifest = with_dates(manifest, wall_clock().timestamp(), most)
     manifest.check()
@@ -155,19 +157,26 @@ def _with_length(
 
 
 def _recommended(
-    manifest: Manifest, scratch: Manifest, survey: Survey, amount: Amount, hardware: Hardware, wishes: Wishes
+    manifest: Manifest,
+    scratch: Manifest,
+    survey: Survey,
+    amount: Amount,
+    hardware: Hardware,
+    plan_options: PlanOptions,
 ) -> bases.Recommendation | None:
     """Plan for an open model, unless the run `scratch` fills the hours with text like that model's own."""
     assert scratch.plan is not None
-    texts = _texts(read_settings(text.Config, manifest.task_config, "the task text"), wishes)
-    available_s = text_plan.available_s(hardware, wishes.group)
+    texts = _texts(read_settings(text.Config, manifest.task_config, "the task text"), plan_options)
+    available_s = text_plan.available_s(hardware, plan_options.group)
     pass_s = texts * amount.text_bytes / amount.token_bytes * scratch.plan.step_s / scratch.step_tokens
     is_short = text_plan.EPOCHS_MAX * pass_s < FILLED_SHARE * available_s
     if not is_short and bases.is_general_text(manifest.task_config):
         return None
 
     def read(base: bases.Base) -> bases.Text:
-        is_first_try = wishes.is_final and wishes.group is None  # that should not wait for the hub
+        is_first_try = (
+            plan_options.is_final and plan_options.group is None
+        )  # that should not wait for the hub
         found = (None if is_first_try else bases.counted(base, survey)) or bases.Text(amount)
         return found._replace(amount=found.amount._replace(text_bytes=texts * found.amount.text_bytes))
 
@@ -178,7 +187,7 @@ def _recommended(
     text_bytes, token_bytes = choice.text.amount
     if bases.mixes_in_general_text(settings):
         text_bytes /= 1 - bases.GENERAL_SHARE
-    member_tokens = _member_tokens(text_bytes / token_bytes, choice.model, hardware, wishes)
+    member_tokens = _member_tokens(text_bytes / token_bytes, choice.model, hardware, plan_options)
     settings |= continuing.settings(read_settings(text.Config, settings, "the task text"), member_tokens)
     manifest = replace(manifest, task_config=settings)
     plan = Plan(
@@ -189,7 +198,7 @@ def _recommended(
         result=outlook.YES,
     )
     plan = _with_memory(plan, choice.model, hardware, manifest.step_tokens // manifest.example_tokens)
-    manifest = _with_length(manifest, plan, text_bytes / texts, hardware, wishes)
+    manifest = _with_length(manifest, plan, text_bytes / texts, hardware, plan_options)
     return bases.Recommendation(
         model=choice.base.name,
         licence=choice.base.licence,
@@ -204,12 +213,12 @@ def _recommended(
     )
 
 
-def _check_group(manifest: Manifest, cfg: text.Config, wishes: Wishes) -> None:
-    if wishes.group is None and not wishes.cycles:
+def _check_group(manifest: Manifest, cfg: text.Config, plan_options: PlanOptions) -> None:
+    if plan_options.group is None and not plan_options.cycles:
         return
-    if manifest.strategy != "diloco" and (wishes.has_strategy or manifest.strategy_config):
+    if manifest.strategy != "diloco" and (plan_options.has_strategy or manifest.strategy_config):
         raise ConfigError("a plan with people, hours, days or cycles needs `diloco`", "use --strategy diloco")
-    if wishes.group is not None and wishes.group.people > 1 and _lowers_own_losses(manifest, cfg):
+    if plan_options.group is not None and plan_options.group.people > 1 and _lowers_own_losses(manifest, cfg):
         raise ConfigError("a plan for several people needs one model for all", "leave out --objective")
 
 
@@ -217,9 +226,9 @@ def _lowers_own_losses(manifest: Manifest, cfg: text.Config) -> bool:
     return cfg.data == "own" and manifest.objective == "own"
 
 
-def _texts(cfg: text.Config, wishes: Wishes) -> int:
+def _texts(cfg: text.Config, plan_options: PlanOptions) -> int:
     """Return how many texts like the founder's the run has: with own files, one for each person."""
-    return wishes.group.people if wishes.group and cfg.data == "own" else 1
+    return plan_options.group.people if plan_options.group and cfg.data == "own" else 1
 
 
 def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
@@ -242,18 +251,18 @@ def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
 
 
 def _from_scratch(
-    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, wishes: Wishes
+    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, plan_options: PlanOptions
 ) -> tuple[Manifest, Plan, float]:
-    survey = text.survey(cfg) if wishes.has_text else None
+    survey = text.survey(cfg) if plan_options.has_text else None
     sample = survey.sample if survey else None
-    name, (text_bytes, token_bytes) = _size_and_amount(cfg, hardware, survey, wishes)
+    name, (text_bytes, token_bytes) = _size_and_amount(cfg, hardware, survey, plan_options)
     size = text_plan.shape(name, cfg, hardware, sample)
     settings: Settings = manifest.task_config | {"size": name, "context": size.context}
     if survey and survey.parts:  # `advise` cuts no shards, from which these would follow
         own_bytes = sum(one.survey.text_bytes for one in survey.parts if one.survey.hub is None)
         settings |= mixture.settings(folders.mixed_data(), survey.parts)
         settings["founders_bytes"] = round(STORED_SHARE * own_bytes)
-    if wishes.group is not None:
+    if plan_options.group is not None:
         usual, size = size, text_plan.shape_for_group(name, cfg, hardware, sample)
         settings["context"] = size.context
         if size.context > usual.context and not settings.get("batch_size"):
@@ -269,7 +278,7 @@ def _from_scratch(
     is_timed = survey and hardware.is_here and not hardware.given_step_s and step_s <= TRIAL_STEP_MAX_S
     if manifest.strategy == "pipeline" and parameters >= LARGE:  # it need not fit this computer
         is_timed = False
-    if wishes.is_final or is_timed:
+    if plan_options.is_final or is_timed:
         manifest = _completed(manifest)
     if survey and manifest.task_config.get("example_tokens"):  # conversations are shorter than the context
         text_bytes = survey.records * manifest.example_tokens * token_bytes or text_bytes
@@ -303,7 +312,7 @@ def _with_memory(plan: Plan, model: Footprint, hardware: Hardware, examples: int
 
 
 def _size_and_amount(
-    cfg: text.Config, hardware: Hardware, survey: Survey | None, wishes: Wishes
+    cfg: text.Config, hardware: Hardware, survey: Survey | None, plan_options: PlanOptions
 ) -> tuple[str, Amount]:
     """Return the model's size, and the amount of text in its tokens.
 
@@ -312,10 +321,14 @@ def _size_and_amount(
     sample = survey.sample if survey else None
 
     def size_for(text_bytes: float, token_bytes: float) -> str:
-        if wishes.group is None:
-            return text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0, token_bytes)
-        available = wishes.tokens or text_plan.EPOCHS_MAX * _texts(cfg, wishes) * text_bytes / token_bytes
-        return text_plan.size_for_group(cfg, hardware, available, sample, wishes.group)
+        if plan_options.group is None:
+            return text_plan.choose_size(
+                cfg, hardware, text_bytes, sample, plan_options.tokens or 0, token_bytes
+            )
+        available = (
+            plan_options.tokens or text_plan.EPOCHS_MAX * _texts(cfg, plan_options) * text_bytes / token_bytes
+        )
+        return text_plan.size_for_group(cfg, hardware, available, sample, plan_options.group)
 
     if survey is None:
         return size_for(AMPLE_BYTES, text_plan.BYTES_PER_TOKEN), Amount(AMPLE_BYTES, 0.0)
@@ -329,11 +342,11 @@ def _size_and_amount(
 
 
 def _pretrained(
-    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, wishes: Wishes
+    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, plan_options: PlanOptions
 ) -> tuple[Manifest, Plan, float]:
     typed = manifest.task_config
-    continues = continuing.applies(cfg, has_group=wishes.group is not None)
-    settings = typed | {"context": _pretrained_context(cfg, hardware, wishes, continues=continues)}
+    continues = continuing.applies(cfg, has_group=plan_options.group is not None)
+    settings = typed | {"context": _pretrained_context(cfg, hardware, plan_options, continues=continues)}
     if continues and not cfg.start:
         settings = {"recipe": "continue", "new_tokens": continuing.NEW_TOKENS, **settings}
     if tunes_chats := chats.applies(manifest, cfg):
@@ -344,7 +357,7 @@ def _pretrained(
             replace_settings(cfg, context=int(settings["context"] or 0)),
             hardware,
         )
-    if not wishes.is_final:
+    if not plan_options.is_final:
         text.survey(cfg)  # a bad file is refused before any download
         settings |= base_model.pin(cfg, base_config.check_supported, with_weights=False)
     manifest = _completed(replace(manifest, task_config=settings))
@@ -358,12 +371,15 @@ def _pretrained(
     counted = survey.records * pinned.example_tokens * token_bytes  # with the template
     trained, values = footprint.values_of(base_model.folder_of(pinned), pinned)
     base_bytes = pinned.base_bytes
-    if not wishes.is_final:
+    if not plan_options.is_final:
         base_bytes += base_model.weights_bytes(cfg) or values * pretrained.stored_dtype(pinned).itemsize
     model = _counted(base_model.folder_of(pinned), replace_settings(pinned, base_bytes=base_bytes), hardware)
     if continues:
         recipe = continuing.settings(
-            pinned, _member_tokens(_texts(cfg, wishes) * text_bytes / token_bytes, model, hardware, wishes)
+            pinned,
+            _member_tokens(
+                _texts(cfg, plan_options) * text_bytes / token_bytes, model, hardware, plan_options
+            ),
         )
         chosen = {name: one for name, one in recipe.items() if name not in typed}
         manifest = replace(manifest, task_config=manifest.task_config | chosen)
@@ -371,17 +387,22 @@ def _pretrained(
     rough_s = rough_step_s(values, manifest, hardware)
     step_s = hardware.given_step_s or (_step_s(manifest, model, hardware) if model else rough_s)
     plan = Plan(parameters=trained, device=hardware.name, step_s=max(step_s, 1e-6))
-    if wishes.is_final and hardware.is_here and not hardware.given_step_s and step_s <= TRIAL_STEP_MAX_S:
+    if (
+        plan_options.is_final
+        and hardware.is_here
+        and not hardware.given_step_s
+        and step_s <= TRIAL_STEP_MAX_S
+    ):
         plan = trial(manifest, hardware, local)
-    elif wishes.is_final:
+    elif plan_options.is_final:
         text.data(pinned, "validation")  # refuses a text that is too short, as the trial does
     plan = replace(plan, token_bytes=token_bytes, result=outlook.of(pinned))
     if model is not None:
         plan = _with_memory(plan, model, hardware, pinned.batch_size)
     manifest = replace(manifest, task_config=manifest.task_config | {"base_bytes": base_bytes})
     if tunes_chats or pinned.combine:
-        is_named = (wishes.has_strategy and not cfg.start) or wishes.tokens or wishes.cycles
-        manifest, plan = chats.completed(manifest, pinned, plan, wishes.group, may_combine=not is_named)
+        is_named = (plan_options.has_strategy and not cfg.start) or plan_options.tokens or plan_options.cycles
+        manifest, plan = chats.completed(manifest, pinned, plan, plan_options.group, may_combine=not is_named)
     return manifest, plan, counted or text_bytes
 
 
@@ -393,22 +414,32 @@ def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds
     return manifest.step_tokens * bases.token_s(usual, hardware)
 
 
-def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *, continues: bool) -> int:
+def _pretrained_context(
+    cfg: text.Config, hardware: Hardware, plan_options: PlanOptions, *, continues: bool
+) -> int:
     """Return the context to plan a pretrained model with. 0 leaves it to the task."""
     if cfg.context or not hardware.is_gpu or text.survey(cfg).form:
         return cfg.context
-    wanted = text_plan.GROUP_CONTEXT if wishes.group or continues else text_plan.tuning_context(cfg, hardware)
+    wanted = (
+        text_plan.GROUP_CONTEXT
+        if plan_options.group or continues
+        else text_plan.tuning_context(cfg, hardware)
+    )
     folder = base_model.config_folder(cfg)
     limit = pretrained.context_max(folder) or wanted
     return limit if pretrained.own_size(folder) else min(wanted, limit)
 
 
-def _member_tokens(text_tokens: float, model: Footprint | None, hardware: Hardware, wishes: Wishes) -> float:
+def _member_tokens(
+    text_tokens: float, model: Footprint | None, hardware: Hardware, plan_options: PlanOptions
+) -> float:
     """Estimate what each member trains, before the step is known."""
     tokens = text_plan.TUNING_EPOCHS * text_tokens
     if model is not None and not hardware.given_step_s:
-        tokens = min(tokens, text_plan.available_s(hardware, wishes.group) / bases.token_s(model, hardware))
-    return (wishes.tokens or tokens) / (wishes.group.people if wishes.group else 1)
+        tokens = min(
+            tokens, text_plan.available_s(hardware, plan_options.group) / bases.token_s(model, hardware)
+        )
+    return (plan_options.tokens or tokens) / (plan_options.group.people if plan_options.group else 1)
 
 
 def _counted(folder: Path, cfg: text.Config, hardware: Hardware) -> Footprint | None:

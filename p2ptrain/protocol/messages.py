@@ -94,12 +94,12 @@ VERDICTS_MAX = 16
 REFUSED_MAX = 8
 
 
-def verdict_name(blob: BlobId) -> bytes:
+def weights_name(blob: BlobId) -> bytes:
     """Return the name by which a verdict refers to weights."""
     return bytes.fromhex(blob[: 2 * TAG_BYTES])
 
 
-class Verdict(Struct, frozen=True, array_like=True, gc=False):
+class PeerEvaluation(Struct, frozen=True, array_like=True, gc=False):
     """The loss and accuracy of some offered weights on the author's held-out data."""
 
     weights: ShortName
@@ -120,7 +120,7 @@ class Score(Struct, frozen=True, array_like=True, gc=False):
     loss: Number | None = None
     accuracy: Share | None = None
     has_stopped: bool = False
-    verdicts: Annotated[tuple[Verdict, ...], Meta(max_length=VERDICTS_MAX)] = ()
+    verdicts: Annotated[tuple[PeerEvaluation, ...], Meta(max_length=VERDICTS_MAX)] = ()
 
 
 JUDGES_MAX, ASKS_MAX, REASON_CHARS_MAX = 16, 5, 300
@@ -167,7 +167,7 @@ class End(Struct, frozen=True, array_like=True, gc=False):
     reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX, pattern=r"^[ -~]*\Z")]
     candidates: Annotated[tuple[Candidate, ...], Meta(max_length=2)] = ()
     asks: Annotated[tuple[Piece, ...], Meta(max_length=ASKS_MAX)] = ()
-    verdicts: Annotated[tuple[Verdict, ...], Meta(max_length=VERDICTS_MAX)] = ()
+    verdicts: Annotated[tuple[PeerEvaluation, ...], Meta(max_length=VERDICTS_MAX)] = ()
     result: Candidate | None = None
     refused: Annotated[tuple[ShortName, ...], Meta(max_length=REFUSED_MAX)] = ()
     rollbacks: Natural = 0

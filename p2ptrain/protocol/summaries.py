@@ -10,7 +10,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.messages import TAG_BYTES, Natural, PeerName, Piece, Verdict
+from p2ptrain.protocol.messages import TAG_BYTES, Natural, PeerEvaluation, PeerName, Piece
 from p2ptrain.protocol.types import BlobId, clean
 
 FOLDER = "head"
@@ -47,10 +47,10 @@ class Tuned(Struct, frozen=True, array_like=True):
     weights: Piece
     rank: tuple[Natural, Natural] | None = None
     summary: Piece | None = None
-    verdict: Verdict | None = None
+    verdict: PeerEvaluation | None = None
 
 
-class Lesson(Struct, frozen=True, array_like=True):
+class LocalRound(Struct, frozen=True, array_like=True):
     """The training that a member has under way, from the step `began` to `until` at most.
 
     data: as in `Entry`.
@@ -66,9 +66,9 @@ class Lesson(Struct, frozen=True, array_like=True):
 
 
 class Learnt(Struct, frozen=True, array_like=True):
-    """How the lesson ended that gave a member's summary: with this share of its `answers` right.
+    """How the local round ended that gave a member's summary: with this share of its `answers` right.
 
-    repairs, beside: as in `Lesson`.
+    repairs, beside: as in `LocalRound`.
     members: those with a summary then.
     """
 
@@ -91,9 +91,9 @@ class Entry(Struct, frozen=True, array_like=True):
     data: Annotated[str, Meta(max_length=32)] = ""
     examples: Natural = 0
     summary: Piece | None = None
-    verdict: Verdict | None = None
+    verdict: PeerEvaluation | None = None
     tuned: Tuned | None = None
-    lesson: Lesson | None = None
+    local_round: LocalRound | None = None
     learnt: Learnt | None = None
 
     @property

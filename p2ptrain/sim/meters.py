@@ -29,5 +29,5 @@ class Meters:
         meter = Metered(budget, max(0, budget - sent[day]), (day + 1) * DAY_S) if budget else Metered()
         self._transfers.is_blocked[host] = meter.is_spent
         is_listening = host.node.state is not State.LEFT and not host.inbox
-        if is_listening and meter.differs_from(context.board.meter):
+        if is_listening and meter.differs_from(context.shared_state.meter):
             host.feed(meter)

@@ -33,7 +33,7 @@ ALONE_STEPS = 2000
 """For a swarm whose settings name no usual steps."""
 
 
-class Outcome(NamedTuple):
+class HomeTraining(NamedTuple):
     """A trainer that has its best weights, which are of `step`; and the validation losses before and then."""
 
     trainer: Trainer
@@ -44,7 +44,7 @@ class Outcome(NamedTuple):
 
 def personal(
     task: Task, cfg: Any, setup: Setup, splits: Splits, common: Tensor, effort: float = 1.0
-) -> Outcome:
+) -> HomeTraining:
     """Train on from the common weights. The outcome has those if no step has improved on them."""
     steps = round(effort * PERSONAL_SHARE * getattr(cfg, "usual_steps", 0)) or PERSONAL_STEPS
     trainer = _trainer(task, cfg, replace(setup, steps=steps), splits, common.device)
@@ -54,7 +54,7 @@ def personal(
     return _train(trainer, task, cfg, splits, steps, "training on your own files")
 
 
-def alone(task: Task, cfg: Any, setup: Setup, splits: Splits, device: torch.device) -> Outcome:
+def alone(task: Task, cfg: Any, setup: Setup, splits: Splits, device: torch.device) -> HomeTraining:
     """Train a network from its first weights, as if nobody else had joined."""
     steps = min(filter(None, (setup.steps, getattr(cfg, "usual_steps", 0) or ALONE_STEPS)))
     trainer = _trainer(task, cfg, replace(setup, steps=steps), splits, device)
@@ -67,7 +67,7 @@ def _trainer(task: Task, cfg: Any, setup: Setup, splits: Splits, device: torch.d
         return Trainer(task, cfg, replace(setup, split=0), device, randomness, splits.training)
 
 
-def _train(trainer: Trainer, task: Task, cfg: Any, splits: Splits, steps: int, what: str) -> Outcome:
+def _train(trainer: Trainer, task: Task, cfg: Any, splits: Splits, steps: int, what: str) -> HomeTraining:
     with trainer.randomness.borrowed(), doing(what, steps) as activity:
         evaluator = Evaluator(trainer.net, task, cfg, splits.validation.take(slice(2)), trainer.compute_mode)
 
@@ -85,4 +85,4 @@ def _train(trainer: Trainer, task: Task, cfg: Any, splits: Splits, steps: int, w
                 activity.done = trainer.step
             best = min(best, measured(), key=lambda one: one[0])
     trainer.vector.load(best[2])
-    return Outcome(trainer, best[1], first[0], best[0])
+    return HomeTraining(trainer, best[1], first[0], best[0])

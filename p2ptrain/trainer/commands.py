@@ -11,7 +11,7 @@ from p2ptrain.protocol.manifest import Settings
 
 if TYPE_CHECKING:
     from p2ptrain.data.additions import Additions
-    from p2ptrain.trainer.at_home import Outcome
+    from p2ptrain.trainer.at_home import HomeTraining
     from p2ptrain.trainer.data.loader import Splits
     from p2ptrain.trainer.result import TrainedModel
     from p2ptrain.trainer.task import Task
@@ -65,7 +65,7 @@ class Commands:
         """Return how a model that is put to use learns held-out data which is unlike the rest."""
         return None
 
-    instead_of_common: Callable[[TrainedModel, Splits], Outcome | None] | None = None
+    instead_of_common: Callable[[TrainedModel, Splits], HomeTraining | None] | None = None
     """Returns a personal model, if the members' common one is a loss to this member."""
 
     def additions(self, cfg: Any, kept: Collection[str] = ()) -> Additions:

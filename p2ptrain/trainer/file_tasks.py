@@ -5,9 +5,10 @@ Each package in `tasks/` is such a task, and has an `about.py` with its `ABOUT`.
 
 import importlib
 import pkgutil
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from importlib.metadata import entry_points
 from typing import Literal
 
@@ -127,9 +128,15 @@ def built_in() -> dict[str, FileTask]:
     return {"text": TEXT} | {name: importlib.import_module(f"{PACKAGE}.{name}.about").ABOUT for name in names}
 
 
+@lru_cache(maxsize=1)
+def _installed(_search_path: tuple[str, ...]) -> set[str]:
+    """It reads every package's metadata, which takes too long for each screen."""
+    return entry_points(group=ENTRY_POINTS).names
+
+
 def is_file_task(reference: str) -> bool:
     """Return whether a name means one of them. An installed task of the same name takes precedence."""
-    return reference in built_in() and reference not in entry_points(group=ENTRY_POINTS).names
+    return reference in built_in() and reference not in _installed(tuple(sys.path))
 
 
 def about(reference: str) -> FileTask:

@@ -14,7 +14,7 @@ from textual.filter import LineFilter
 from textual.screen import Screen
 
 from p2ptrain.control.api import Frame, Point
-from p2ptrain.display import roster, run_summary
+from p2ptrain.display import roster, run_status
 from p2ptrain.protocol.errors import ControlError
 from p2ptrain.tui import layouts
 from p2ptrain.tui.connection import CommandCall, DaemonCall, Disconnected, Node, ViewModel, live
@@ -280,7 +280,7 @@ class Top(App[None]):
         model = self._model
         if model is None or model.status.node.state != "paused":
             self.push_screen(pause_menu())
-        elif run_summary.situation(model.status, model.time).remedy == "agree":
+        elif run_status.situation(model.status, model.time).remedy == "agree":
             self.post_message(CommandCall("what has changed", ("resume",)))
         else:
             self.post_message(DaemonCall(lambda node: node.client.resume()))

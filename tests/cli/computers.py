@@ -52,7 +52,7 @@ def drafts_here(monkeypatch):
 
     def run(_, words):
         outcome = p2ptrain(*words)
-        return spare.Outcome(outcome.code, outcome.err)
+        return spare.CommandResult(outcome.code, outcome.err)
 
     monkeypatch.setattr(spare.Spare, "run", run)
     monkeypatch.setattr(standby.Standby, "run", run)

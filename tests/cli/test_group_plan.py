@@ -16,7 +16,7 @@ from p2ptrain.cli.common.starting.preparing import _is_new_goal
 from p2ptrain.control.api import Progress
 from p2ptrain.control.run import Account, RunPoint
 from p2ptrain.daemon.reporting import daily_pace
-from p2ptrain.daemon.reporting.run_summary.curve import Curve
+from p2ptrain.daemon.reporting.run_status.curve import Curve
 from p2ptrain.data import vocabulary
 from p2ptrain.home.config import Config, LimitSettings, load_config
 from p2ptrain.home.home import Home

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.operations.backup import SWARM_FILES
 from p2ptrain.protocol.types import peer_text
 from tests.daemon.conftest import MakeHome
@@ -95,12 +95,12 @@ def test_an_old_backup_replaces_only_what_is_missing_or_damaged(founder: Home, t
 
     assert founder.call("identity", "restore", tmp_path / "backup").code == 0
     assert founder.folder.swarm_state().revoked == {peer(1), peer(2)}
-    assert PeerBook(founder.home / "peers.json").banned == [peer(1), peer(2)]
+    assert PeerRegistry(founder.home / "peers.json").banned == [peer(1), peer(2)]
     assert founder.folder.issuer() is not None
 
     new = tmp_path / "new"
     assert p2ptrain("--home", new, "identity", "restore", tmp_path / "backup").code == 0
-    assert PeerBook(new / "peers.json").banned == [peer(1)]
+    assert PeerRegistry(new / "peers.json").banned == [peer(1)]
 
 
 def test_a_backup_says_how_much_shared_data_it_lacks(founder: Home, tmp_path: Path) -> None:

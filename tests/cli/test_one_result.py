@@ -71,7 +71,7 @@ def test_a_founder_that_sleeps_near_the_end_exports_the_same_weights_as_its_frie
     options, homes, tmp_path, shorten
 ):
     """The friend sleeps in turn, so that each is sure to settle without the other."""
-    shorten("node.ending.company.AGREEING_S", 3.0)
+    shorten("node.ending.participants.AGREEING_S", 3.0)
     founder, friend = pair(homes, STEPS, *options)
     founder.until(lambda it: it.node.step > 0.8 * STEPS, "it does not train")
     with ExitStack() as friends_night:

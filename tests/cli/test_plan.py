@@ -93,8 +93,8 @@ def test_the_budget_of_a_plan_delays_no_exchange(tokens):
 @pytest.mark.parametrize(("step_s", "steps"), [(0.1, 1000), (1.0, 100), (60.0, 16)])
 def test_members_of_any_speed_keep_the_plans_distance_between_exchanges(step_s, steps):
     pacing = Pacing(LARGE)
-    pacing.gauges.on_train(0.0)
-    pacing.gauges.on_trained(step_s, Trained(step=1, samples=16, loss=1.0, seconds=step_s))
+    pacing.stats.on_train(0.0)
+    pacing.stats.on_trained(step_s, Trained(step=1, samples=16, loss=1.0, seconds=step_s))
     assert pacing.interval(50, overlaps=True) == steps
 
 

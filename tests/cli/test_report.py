@@ -12,7 +12,7 @@ from p2ptrain.cli.commands.demo import DemoPeer, DemoResult, comparison_chart, m
 from p2ptrain.cli.commands.report.charts import ReportLink, shares
 from p2ptrain.cli.commands.report.command import ReportMetadata, links, render
 from p2ptrain.control.api import PeerTraffic, Point, Sighting
-from p2ptrain.home.history import History
+from p2ptrain.home.history import MetricsWriter
 from p2ptrain.operations.results.report_data import ReportData, TimeSpent, build_report_data, with_totals
 from tests.daemon.helpers import Home
 
@@ -210,7 +210,7 @@ def test_curves_that_do_not_overlap_have_a_mean() -> None:
 def with_history(home: Home) -> Home:
     """A home whose daemon once ran for 100 s."""
     home.found()
-    history = History(home.folder.path, print)
+    history = MetricsWriter(home.folder.path, print)
     for second in range(0, 100, 2):
         history.add(point(second))
     history.close()

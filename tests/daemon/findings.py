@@ -1,13 +1,13 @@
 """Inputs for `doctor`'s checks, and assertions on its findings."""
 
 from p2ptrain.control.api import Finding
-from p2ptrain.trainer.process.hardware import ProbeResult, ProbeStage
+from p2ptrain.trainer.process.hardware import ProbeResult, ProbeStep
 
 CPU = "CPU, 2 threads"
 
-WITHOUT = ProbeResult(ProbeStage.DATA, "2.13.0+cpu", chosen=CPU)
+WITHOUT = ProbeResult(ProbeStep.DATA, "2.13.0+cpu", chosen=CPU)
 
-CUDA = ProbeResult(ProbeStage.DATA, "2.13.0", cuda="12.8", chosen=CPU)
+CUDA = ProbeResult(ProbeStep.DATA, "2.13.0", cuda="12.8", chosen=CPU)
 
 
 def of(findings: tuple[Finding, ...], name: str) -> Finding:

@@ -8,7 +8,7 @@ import pytest
 
 from p2ptrain.control.api import InviteCommand, PeerCommand, Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import PeerId, peer_text
@@ -107,12 +107,12 @@ def test_unknown_peers_and_this_node_cannot_be_banned(pair: Pair) -> None:
 
 
 def test_aliases_and_bans_are_saved(tmp_path: Path) -> None:
-    book = PeerBook(tmp_path / "peers.json")
+    book = PeerRegistry(tmp_path / "peers.json")
     book.change(ANNA, ban=True)
     book.change(ANNA, alias="  an\nna ")
     book.change(BERT, alias="bert")
     book.change(BERT, alias="")
-    again = PeerBook(tmp_path / "peers.json")
+    again = PeerRegistry(tmp_path / "peers.json")
     assert again.banned == book.banned == [ANNA]
     assert again.aliases == {peer_text(ANNA): "an·na"}
     assert peer_text(BERT) not in (tmp_path / "peers.json").read_text()
@@ -123,7 +123,7 @@ def test_a_damaged_book_is_named(tmp_path: Path, damage: bytes) -> None:
     """Continuing would lose the user's bans."""
     (tmp_path / "peers.json").write_bytes(damage)
     with pytest.raises(ConfigError, match=r"peers\.json is damaged"):
-        PeerBook(tmp_path / "peers.json")
+        PeerRegistry(tmp_path / "peers.json")
 
 
 def test_rates_cover_the_last_few_seconds() -> None:

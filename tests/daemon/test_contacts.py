@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S, ContactBook
+from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S, ContactRegistry
 from p2ptrain.daemon.peers.network import connect_when_clock_is_set
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.protocol import limits
@@ -17,8 +17,8 @@ from tests.helpers import peer
 from tests.net.virtual import run
 
 
-def book_in(path: Path) -> ContactBook:
-    return ContactBook(SwarmFolder(path), Opener(SimVerifier(), SWARM, MessageCodec()))
+def book_in(path: Path) -> ContactRegistry:
+    return ContactRegistry(SwarmFolder(path), Opener(SimVerifier(), SWARM, MessageCodec()))
 
 
 def test_a_failed_save_is_retried(tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
+from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStep
 from tests.daemon.findings import CPU, WITHOUT, assert_problem, of
 from tests.daemon.helpers import Home
 from tests.systems import IS_WINDOWS, windows_lacks
@@ -139,7 +139,7 @@ def test_a_missing_task_and_missing_data_are_failures(tmp_path: Path) -> None:
 
 def test_a_hung_probe_times_out_and_keeps_its_partial_result(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 1.0)
-    line = msgspec.json.encode(ProbeResult(ProbeStage.TASK, "2.13.0", chosen=CPU, task_version="1")).decode()
+    line = msgspec.json.encode(ProbeResult(ProbeStep.TASK, "2.13.0", chosen=CPU, task_version="1")).decode()
     hanging = f"import time; print({line!r}, flush=True); time.sleep(60)"
     found = TorchProbe(ProbeRequest(), (sys.executable, "-c", hanging)).finish()
     manifest = Manifest(name="x", task="x")

@@ -15,7 +15,7 @@ from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.gpu import GraphicsCards
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.system.installation import Environment
-from p2ptrain.trainer.process.hardware import GpuInfo, ProbeResult, ProbeStage
+from p2ptrain.trainer.process.hardware import GpuInfo, ProbeResult, ProbeStep
 from tests.daemon import nvidia_smi
 from tests.daemon.findings import CPU, CUDA, WITHOUT, assert_problem
 from tests.systems import only_linux_has, windows_lacks
@@ -128,7 +128,7 @@ KERNELS = {
 def probed(build: str, driver: int, capability: tuple[int, int]) -> ProbeResult:
     if build == "cpu":
         return WITHOUT
-    found = ProbeResult(ProbeStage.DATA, f"2.14.1+{build}", f"{build[2:4]}.{build[4]}", chosen=CPU)
+    found = ProbeResult(ProbeStep.DATA, f"2.14.1+{build}", f"{build[2:4]}.{build[4]}", chosen=CPU)
     if driver < (580 if build >= "cu130" else 525):
         return found
     works = KERNELS[build][0] <= capability <= KERNELS[build][1]

@@ -56,9 +56,9 @@ def test_neither_rest_nor_sleep_lengthens_a_piece_of_work() -> None:
     with clock.stopped():
         now += 5
     now += 2
-    assert clock.piece_s == 2
+    assert clock.burst_s == 2
     now += 8 * 3600
-    assert clock.piece_s == 2
+    assert clock.burst_s == 2
 
 
 @only_linux_has("SIGSTOP")

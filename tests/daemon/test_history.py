@@ -13,7 +13,7 @@ from p2ptrain.cli.commands.history import format_history, format_lineage
 from p2ptrain.control.api import Point, Sighting, Turn
 from p2ptrain.daemon.reporting.recorder import TrainingMeter
 from p2ptrain.home import history
-from p2ptrain.home.history import DAMAGED, FILE, History, HistoryEntry, read, read_sightings, read_turns
+from p2ptrain.home.history import DAMAGED, FILE, MetricsEntry, MetricsWriter, read, read_sightings, read_turns
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
 from p2ptrain.protocol.errors import ConfigError
@@ -33,9 +33,9 @@ def point(step: int, **more: object) -> Point:
     return Point(time=1000.0 + step, boot=1, state="training", step=step, samples=32 * step, **more)
 
 
-def write(folder: Path, *points: HistoryEntry, points_max: int = history.POINTS_MAX) -> list[str]:
+def write(folder: Path, *points: MetricsEntry, points_max: int = history.POINTS_MAX) -> list[str]:
     warnings: list[str] = []
-    writer = History(folder, warnings.append, points_max)
+    writer = MetricsWriter(folder, warnings.append, points_max)
     for one in points:
         writer.add(one)
     writer.close()

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from p2ptrain.daemon.peers.network import SwarmNetwork
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.home.config import LimitSettings, NetworkSettings
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.net.addresses import Address
@@ -21,7 +21,7 @@ def attached(tmp_path: Path, settings: NetworkSettings) -> SwarmNetwork:
     identity = Identity.create()
     folder = Swarms(tmp_path).create(Manifest(name="n", task="t", strategy="gossip"), identity, 1)
     contact = Contact(folder.membership().chain, ("127.0.0.1:4001",))
-    book = PeerBook(tmp_path / "peers.json")
+    book = PeerRegistry(tmp_path / "peers.json")
     network = SwarmNetwork(settings, LimitSettings(), folder, identity, contact, MessageCodec(), book)
     network.attach(SimpleNamespace(introduce=lambda _: None, node=Mock()))  # type: ignore[arg-type]
     return network

@@ -15,7 +15,7 @@ from p2ptrain.cli.commands.status import format_status
 from p2ptrain.control.api import Progress, RecentSample, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.run import Account, Member
-from p2ptrain.coordination.board import Board
+from p2ptrain.coordination.shared_state import SharedState
 from p2ptrain.daemon.daemon import StartMode
 from p2ptrain.daemon.page import summary
 from p2ptrain.daemon.reporting.progress import FILE, SAMPLING_SHARE, Pace, ProgressTracker
@@ -185,7 +185,7 @@ def test_friends_who_take_turns_get_no_end_while_one_is_missing(tmp_path, friend
     manifest = replace(DOZEN, task_config=own_files, objective="all", format=2, tokens=10**6, plan=plan)
     writer, loop = Writer(), VirtualLoop()
     writer.setup.manifest = manifest
-    writer.context = SimpleNamespace(board=Board(is_current=True), count=SimpleNamespace(goal=0))
+    writer.context = SimpleNamespace(shared_state=SharedState(is_current=True), count=SimpleNamespace(goal=0))
     tracker = ProgressTracker(tmp_path, writer, writer)
     members = [Member(peer="a" * 52, state=state, is_online=True) for state in ("awaits_turn", friend)]
     tracker.account = Account(members=tuple(members))

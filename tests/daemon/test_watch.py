@@ -21,7 +21,7 @@ from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.reporting import recorder
 from p2ptrain.daemon.reporting.logs import events, logger, logging_to
 from p2ptrain.daemon.reporting.recorder import WatchFeed
-from p2ptrain.home.history import History
+from p2ptrain.home.history import MetricsWriter
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 from tests.tui.made import frames
@@ -74,7 +74,7 @@ def log(tmp_path: Path) -> Iterator[None]:
 async def test_the_first_frame_has_the_history_and_later_ones_have_updates(
     watched: Watched, tmp_path: Path
 ) -> None:
-    history = History(tmp_path, lambda _: None)
+    history = MetricsWriter(tmp_path, lambda _: None)
     for step in range(5):
         history.add(point(step))
     history.add(turn(2))

@@ -21,6 +21,7 @@ from p2ptrain.protocol.messages import (
     Message,
     News,
     Offer,
+    PeerEvaluation,
     Piece,
     Prune,
     Push,
@@ -28,9 +29,8 @@ from p2ptrain.protocol.messages import (
     Score,
     Steps,
     Tags,
-    Verdict,
     Want,
-    verdict_name,
+    weights_name,
 )
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
@@ -41,7 +41,7 @@ from p2ptrain.strategies.diloco.history.reading import DataRead
 from p2ptrain.strategies.diloco.state import catalogue
 from p2ptrain.strategies.federated.protocol import Columns, Forwarding, Known, Task, Update
 from p2ptrain.strategies.gossip.race.team import Entry as RaceEntry
-from p2ptrain.strategies.gossip.race.team import Standing
+from p2ptrain.strategies.gossip.race.team import RaceRank
 from p2ptrain.strategies.gossip.strategy import Answer, Busy, Receipt, Swap
 from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
 from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers, ShardBlob, Silent
@@ -54,7 +54,7 @@ AUTHOR = PeerId(bytes(range(32)))
 BOOT = 3
 
 BLOB = BlobId(Ref("0123456789abcdef" * 4))
-VERDICT = Verdict(verdict_name(BlobId("ab" * 32)), 1.25, 0.75)
+VERDICT = PeerEvaluation(weights_name(BlobId("ab" * 32)), 1.25, 0.75)
 REPORT = Report(1200, 38_400, 0.125, 0.96875, Offer(BLOB, 407_080, 0.0625, 1.25), True)
 CANDIDATE = Candidate(Offer(BLOB, 407_080, 1.25), True, 9, (Judgement(AUTHOR[:8], 1.25, None, True),))
 END = End(
@@ -152,8 +152,8 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "diloco-confirmation": rounds.Confirmation(4096, False),
         "diloco-holders": rounds.Holders(bytes(32), (rounds.Holder(AUTHOR, b"\x05"),)),
         "diloco-referral": rounds.VerifyRequest(AUTHOR),
-        "diloco-ruling": rounds.HistoryVerdict(AUTHOR, True, 1280),
-        "diloco-objection": rounds.HistoryVerdict(AUTHOR, False, 1280, rounds.Objection(bytes(8), 9, 7.5)),
+        "diloco-ruling": rounds.HistoryResult(AUTHOR, True, 1280),
+        "diloco-objection": rounds.HistoryResult(AUTHOR, False, 1280, rounds.Objection(bytes(8), 9, 7.5)),
         "diloco-data-read": DataRead(((0, 640), (5000, 5128)), False),
         "diloco-appraise": rounds.LossRequest(),
         "diloco-appraisal": rounds.LossReport(bytes(32), 3.25),
@@ -207,7 +207,7 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "gossip-swap-age": Swap(17, BLOB, 407_080, 12, 600),
         "gossip-answer-age": Answer(17, BLOB, 407_080, 600),
         "gossip-receipt": Receipt(BLOB, 1),
-        "gossip-standing": Standing(
+        "gossip-standing": RaceRank(
             (2,), (RaceEntry((2,), Offer(BLOB, 4096, 0.5), -1.75), RaceEntry((2, 3)))
         ),
     },

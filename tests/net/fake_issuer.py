@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.net.admission.admitting import Admission, AdmissionBook, JoinRefusedError, Refusal
+from p2ptrain.net.admission.admitting import Admission, AdmissionRegistry, JoinRefusedError, Refusal
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -20,12 +20,12 @@ HERE = Identity.create().peer
 class FakeIssuer:
     """An admission whose book is kept in a list, and whose clock can be set."""
 
-    def __init__(self, book: AdmissionBook | None = None) -> None:
-        self.saved: list[AdmissionBook] = []
+    def __init__(self, book: AdmissionRegistry | None = None) -> None:
+        self.saved: list[AdmissionRegistry] = []
         self.banned: set[PeerId] = set()
         self.now = NOW
         self.admission = Admission(
-            ISSUER, book or AdmissionBook(), self.saved.append, self.banned.__contains__, lambda: self.now
+            ISSUER, book or AdmissionRegistry(), self.saved.append, self.banned.__contains__, lambda: self.now
         )
 
     def admit(self, invite, identity, issuer=HERE):

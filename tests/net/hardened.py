@@ -17,7 +17,7 @@ import psutil
 
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.admission import join
-from p2ptrain.net.admission.admitting import Admission, AdmissionBook
+from p2ptrain.net.admission.admitting import Admission, AdmissionRegistry
 from p2ptrain.net.admission.join import JoinServer
 from p2ptrain.net.admission.state_gossip import StateGossip
 from p2ptrain.net.admission.swarm_state import SwarmStateStore
@@ -61,7 +61,7 @@ class Victim:
         self.blob = blob_id(BLOB_BYTES, [chunk_digest(bytes(limits.MIB))] * chunk_count(BLOB_BYTES))
         with (folder / self.blob).open("wb") as zeros:
             zeros.truncate(BLOB_BYTES)
-        admission = Admission(issuer, AdmissionBook(), lambda _: None, lambda _: False)
+        admission = Admission(issuer, AdmissionRegistry(), lambda _: None, lambda _: False)
         reception = JoinServer(admission, self.identity.peer, b"manifest", bytes(64), lambda: [])
         store = SwarmStateStore(issuer.root_key, b"", lambda _: None)
         gossip = StateGossip(store, self.offended)

@@ -4,7 +4,13 @@ from datetime import timedelta
 
 import pytest
 
-from p2ptrain.net.admission.admitting import Admission, AdmissionBook, JoinRefusedError, Refusal, decode_book
+from p2ptrain.net.admission.admitting import (
+    Admission,
+    AdmissionRegistry,
+    JoinRefusedError,
+    Refusal,
+    decode_book,
+)
 from p2ptrain.net.admission.invite import create_invite
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, check_member
@@ -54,10 +60,10 @@ def test_a_member_renews_by_an_expired_invite():
 
 
 def test_the_book_is_saved_before_the_answer():
-    def fail(_: AdmissionBook) -> None:
+    def fail(_: AdmissionRegistry) -> None:
         raise OSError(28, "No space left on device")
 
-    admission = Admission(ISSUER, AdmissionBook(), fail, lambda _: False)
+    admission = Admission(ISSUER, AdmissionRegistry(), fail, lambda _: False)
     with pytest.raises(OSError, match="No space"):
         admission.admit(invite().request(Identity.create(), HERE), HERE)
     assert not admission.book.members
@@ -80,7 +86,7 @@ def test_a_freed_slot_is_given_again():
         admitter.admit(invite(seed), Identity.create())
     members = dict(admitter.admission.book.members)
     del members[next(name for name, entry in members.items() if entry.slot == 1)]
-    again = FakeIssuer(AdmissionBook(members))
+    again = FakeIssuer(AdmissionRegistry(members))
     assert again.admit(invite(9), Identity.create()).member.slot == 1
 
 
@@ -119,7 +125,7 @@ def test_stretched_terms():
 
 def test_revoked():
     admitter = FakeIssuer()
-    admitter.admission.book = AdmissionBook(revoked=(invite().key,))
+    admitter.admission.book = AdmissionRegistry(revoked=(invite().key,))
     admitter.refuse(Refusal.REVOKED, invite())
     banned = Identity.create()
     admitter.banned.add(banned.peer)

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from p2ptrain.net.admission import join as joining
-from p2ptrain.net.admission.admitting import AdmissionBook, JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.admission.admitting import AdmissionRegistry, JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.admission.invite import EntryPoint, Invite
 from p2ptrain.net.admission.join import join
 from p2ptrain.net.channel import server as listener
@@ -75,7 +75,7 @@ async def test_refusals_have_reasons(reception):
     with pytest.raises(JoinRefusedError, match="does not recognise"):
         await ask(reception.invite(entry_point(host), root=Root.create(wall_clock())))
     revoked = reception.invite(entry_point(host))
-    reception.admission.book = AdmissionBook(revoked=(revoked.key,))
+    reception.admission.book = AdmissionRegistry(revoked=(revoked.key,))
     with pytest.raises(JoinRefusedError, match="revoked"):
         await ask(revoked)
 

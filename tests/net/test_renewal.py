@@ -13,7 +13,7 @@ from p2ptrain.net.admission.admitting import (
     RETRY_FIRST_S,
     RETRY_MAX_S,
     Admission,
-    AdmissionBook,
+    AdmissionRegistry,
     JoinRefusedError,
     Refusal,
     Renewer,
@@ -46,7 +46,7 @@ class World:
         self.told: list[str] = []
         self.admission = Admission(
             self.root.appoint(NOW),
-            AdmissionBook(),
+            AdmissionRegistry(),
             lambda _: None,
             self.banned.__contains__,
             lambda: self.now,
@@ -192,7 +192,7 @@ def test_an_expired_certificate_is_not_renewed(days):
 
 
 def make_server(swarm, banned=frozenset()):
-    admission = Admission(swarm.issuer, AdmissionBook(), lambda _: None, banned.__contains__)
+    admission = Admission(swarm.issuer, AdmissionRegistry(), lambda _: None, banned.__contains__)
     return JoinServer(admission, ISSUER, b"", b"", list)
 
 

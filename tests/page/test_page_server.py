@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from p2ptrain.control.run import Account, RunPoint
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.content import PageFacts, render
-from p2ptrain.membership.credit.table import CreditRow, Figures
+from p2ptrain.membership.credit.table import CreditRow, CreditTotals
 from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
 
 PLAIN = facts_with("plain")
@@ -91,7 +91,7 @@ def test_a_bootstrap_has_no_row_among_those_that_train() -> None:
 
 
 def test_checked_work_is_shown_only_where_there_is_some() -> None:
-    row = replace(PLAIN.credit.rows[0], total=Figures(checked=50_000, checked_tokens=3_200_000))
+    row = replace(PLAIN.credit.rows[0], total=CreditTotals(checked=50_000, checked_tokens=3_200_000))
     assert "3.2 million tokens" in html(replace(PLAIN, credit=replace(PLAIN.credit, rows=(row,))))
     assert "Checked" not in html(PLAIN)
 

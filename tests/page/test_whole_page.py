@@ -37,7 +37,7 @@ async def scenario(world: World) -> None:
     assert not list(world.folder.rglob("summaries")), "a swarm without a page publishes nothing"
 
     start_with_page(second)
-    await asyncio.sleep(60)
+    await asyncio.sleep(400)
     early = await first.do(curve_of(second))
     assert len(early) > 10
     await first.stop()

@@ -11,7 +11,7 @@ from benchmarks.days.run import Run, Settings
 from p2ptrain.protocol import effects
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.history_checks import engine_of
-from p2ptrain.strategies.diloco.messages import HistoryVerdict, Objection
+from p2ptrain.strategies.diloco.messages import HistoryResult, Objection
 from tests.sim.timetable import FOUNDER, computes_nan
 
 SETBACKS = "diverged", "found_spoilt", "rolled_back", "overruled", "gpu_stopped", "left_history"
@@ -139,12 +139,12 @@ def send(host, to, message):
 
 def objection_to(host, loss=None):
     label = engine_of(host).member.label
-    return HistoryVerdict(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
+    return HistoryResult(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
 
 
 def order(run, kept):
     """Order a rollback as the founder does, with the time as its number."""
-    number = int(run.world.now + run.members[0].node.context.board.brief.clock_s)
+    number = int(run.world.now + run.members[0].node.context.shared_state.brief.clock_s)
     for host in run.world.hosts.values():
         host.settings[0] = replace(host.settings[0], restore=(number, kept.digest))
         host.feed(host.settings[0])

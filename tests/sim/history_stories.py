@@ -99,11 +99,11 @@ class HistoryStory(Run):
     # -- what must hold --------------------------------------------------------------------------------
 
     def _check_delivery(self, host, now):
-        board = host.node.context.board
-        if board.delivered_at == self._delivered_at.get(host):
+        shared_state = host.node.context.shared_state
+        if shared_state.delivered_at == self._delivered_at.get(host):
             return
-        self._delivered_at[host] = board.delivered_at
-        if board.reached_server and self.world.reaches(host.peer, self.server.peer):
+        self._delivered_at[host] = shared_state.delivered_at
+        if shared_state.reached_server and self.world.reaches(host.peer, self.server.peer):
             ours, theirs = (engine_of(one).member for one in (host, self.server))
             fork = ours.label.fork(theirs.label)
             latest = min(ours.label.position.round, theirs.label.position.round)
@@ -123,7 +123,7 @@ class HistoryStory(Run):
         assert self.world.run_until(self.has_one_history, self.world.now + UNITING_S, every=2), self.told
 
         def is_quiet():
-            return not any(host.node.context.board.is_split for host in self.world.honest)
+            return not any(host.node.context.shared_state.is_split for host in self.world.honest)
 
         assert self.world.run_until(is_quiet, self.world.now + 40), self.told  # the next record tells all
 

@@ -15,8 +15,9 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import Vector
+from p2ptrain.strategies.allreduce.coordinator import FIRST_WAIT_S, PATIENCE_S
 from p2ptrain.strategies.allreduce.protocol import USUAL_STEPS, Ready, Ring
-from p2ptrain.strategies.allreduce.strategy import MEAN, SILENCE_MIN_S, Config, Phase
+from p2ptrain.strategies.allreduce.strategy import MEAN, SILENCE_MIN_S, Phase
 from tests.strategy_helpers import Observed, activity, vector
 
 ROUNDS = -(-STEPS // USUAL_STEPS)
@@ -175,7 +176,7 @@ def test_a_silent_coordinator_is_replaced() -> None:
     send = world.send
     world.send = lambda source, *rest: None if source is mute else send(source, *rest)  # type: ignore[method-assign]
     before = len(watched.means[(mute.number + 1) % 4])
-    world.run(5.0 + 2 * Config().patience_s + 2 * SILENCE_MIN_S + Config().wait_s)
+    world.run(5.0 + 2 * PATIENCE_S + 2 * SILENCE_MIN_S + FIRST_WAIT_S)
     asked = {
         one.host: one.to for one in watched.swarm.sent(Ready) if one.host is not mute and one.message.term
     }

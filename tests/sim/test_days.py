@@ -284,8 +284,8 @@ def test_a_slow_line_sends_only_what_arrives_and_a_useless_one_rests():
     assert (
         "of this computer's work reaches the model, because its upload is too slow" in slow.node.warnings()[0]
     )
-    assert slow.node.context.board.kept.percent < 80
-    assert run.members[1].node.context.board.kept in [(percent, None) for percent in range(97, 101)]
+    assert slow.node.context.shared_state.kept.percent < 80
+    assert run.members[1].node.context.shared_state.kept in [(percent, None) for percent in range(97, 101)]
     assert useless.node.warnings() == (status.RESTS,)
     assert useless.bytes_sent < PARAMETERS / 4
     assert kept(run.members[1]) - usual > 0.97 * 0.24 * 2000

@@ -96,7 +96,7 @@ def test_whoever_has_no_place_rests_until_one_is_free(server):
     assert (view(late).activity, late.node.warnings()) == (FULL, ())
     assert trained(run, late) == 0
     assert late.bytes_received < SNAPSHOT_BYTES / 100
-    assert not run.members[0].node.context.board.is_split
+    assert not run.members[0].node.context.shared_state.is_split
     run.until(0.45)
     assert late.peer in engine_of(run.members[0]).record.members
 

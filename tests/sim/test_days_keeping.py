@@ -63,7 +63,7 @@ def test_the_founder_retains_its_snapshots_when_a_server_comes():
     assert len(own) > 1
     run.until(0.9)
     assert catalogue(founder).archiver == run.server.peer
-    retained = StoredCatalogue.decode(founder.node.context.board.catalogue).retained
+    retained = StoredCatalogue.decode(founder.node.context.shared_state.catalogue).retained
     assert {one.digest for one in own} <= {one.digest for one in retained}
     assert all(piece.blob in founder.learner.pieces for one in own for piece in one.offer.parts)
 

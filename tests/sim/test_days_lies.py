@@ -49,7 +49,7 @@ def draw_lie(rng, run, liar):
     ]
     others = [
         replace(rolled_back, archiver=rng.choice([liar.peer, run.server.peer])),
-        messages.HistoryVerdict(somebody, flags[0], work),
+        messages.HistoryResult(somebody, flags[0], work),
         messages.VerifyRequest(somebody, flags[0]),
         messages.LossRequest(),
         messages.ConfirmRequest(work),

@@ -454,7 +454,7 @@ def test_status_names_the_step_of_the_last_evaluation_and_not_of_the_last_report
 def test_status_claims_no_speedup_in_a_run_of_few_cycles(steps, is_shown):
     them = Swarm(3, steps, like=3 * LIKE).until(1)
     for host in them.hosts:
-        host.node.context.pacing.gauges.signal = 0.1  # this learner has no gradients to measure
+        host.node.context.pacing.stats.signal = 0.1  # this learner has no gradients to measure
     them.until(400)
     assert (steps / them.cycle_s(100, 400) > 16) == is_shown
     assert [bool(host.node.view(400).together.speedup) for host in them.hosts] == [is_shown] * 3

@@ -140,7 +140,9 @@ def lie_at_the_end(swarm, liar, poison):
 
     def choose(ending):
         return (
-            ending._with_verdicts(ending._last) if isinstance(ending, common.CommonEnding) else ending._last
+            ending._with_evaluations(ending._last)
+            if isinstance(ending, common.CommonEnding)
+            else ending._last
         )
 
     swarm.world.observers.append(turn)

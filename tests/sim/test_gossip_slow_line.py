@@ -15,7 +15,7 @@ from p2ptrain.sim.invariants import InvariantChecker
 from p2ptrain.sim.scenario import Scenario, build, toy_learner
 from p2ptrain.strategies.gossip.averaging import Averaging, SlowWeights, Staleness, late_fragment_of
 from p2ptrain.strategies.gossip.config import Config
-from p2ptrain.strategies.gossip.verdict import Verdict
+from p2ptrain.strategies.gossip.mixing_policy import MixingPolicy
 from tests.helpers import peer
 
 PLAN = Plan(parameters=10**6, device="simulated", step_s=0.1, exchange_s=20.0, exchange_steps=16)
@@ -110,9 +110,9 @@ def test_whole_weights_follow_one_refused_fragment_in_youth_and_three_later(monk
 
 def accepted_rises(task, is_young, is_fragment):
     def accepts(rise):
-        verdict = Verdict(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200), 1, 1))
+        verdict = MixingPolicy(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200), 1, 1))
         manifest = Manifest(name="own", task="text", task_config=task)
-        ctx = Fake(manifest=manifest, partners=lambda: [2, 3], pacing=Fake(gauges=Fake(step_s=0.1)))
+        ctx = Fake(manifest=manifest, partners=lambda: [2, 3], pacing=Fake(stats=Fake(step_s=0.1)))
         meeting = Meeting(peer(2), 1, 5, True, 0.0, is_fragment=is_fragment)
         event = Fake(losses=(4, 4 * rise), differences=())
         return verdict.accepts(ctx, meeting, event, is_young=is_young)

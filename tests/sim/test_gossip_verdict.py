@@ -8,7 +8,7 @@ from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies.gossip.config import Config
-from p2ptrain.strategies.gossip.verdict import Verdict
+from p2ptrain.strategies.gossip.mixing_policy import MixingPolicy
 from tests.helpers import peer
 
 MEETING = Meeting(peer(2), 1, 5, True, 0.0)
@@ -35,12 +35,12 @@ def test_a_gpt_on_its_own_text_avoids_a_partner_after_three_refusals_of_it(task,
         ctx.pacing.outcomes.on_judged(MEETING.partner, 1, (4.0, 4.1), is_used=verdict == "+")
         ctx.pacing.outcomes.on_judged(peer(3), 1, (4.0, 3.9), is_used=True)
         ctx.pacing.outcomes.on_merged()
-    assert Verdict.avoids(ctx, MEETING) is avoids
+    assert MixingPolicy.avoids(ctx, MEETING) is avoids
 
 
 def test_a_result_takes_no_small_harms_from_a_partner_that_still_trains():
     def spoils(mixed=4.01, unlike=0.0, **situation):
-        verdict = Verdict(Config(unlike=unlike), None)
+        verdict = MixingPolicy(Config(unlike=unlike), None)
         return verdict.spoils_result(context(**situation), MEETING, Fake(losses=(4.0, mixed)))
 
     assert spoils()

@@ -82,10 +82,10 @@ def test_all_are_told_of_a_split_that_lasts(impatient, monkeypatch):
     story.wait(150)
     for host in story.world.honest:
         assert host.node.warnings()[0].startswith("the swarm is split"), host.number
-        assert host.node.context.board.kept is None
+        assert host.node.context.shared_state.kept is None
     leader = engine_of(story.members[1]).record.author
     assert all(f"swarm revoke {short(leader)}`" in host.node.warnings()[0] for host in story.world.honest)
-    assert not any(host.node.context.board.reached_server for host in story.members[1:])
+    assert not any(host.node.context.shared_state.reached_server for host in story.members[1:])
 
 
 def test_one_stranger_cannot_call_a_group_back_to_less_work():
@@ -134,7 +134,7 @@ def test_a_member_with_two_steps_a_minute_is_told_that_it_is_slow():
         host.step_s = 0.3
     slow = run.until(0.05).members[2]
     slow.trainer.whole_step_s = 30.0
-    slow.node.strategy._run._gauges._scales = False  # as if its batch could shrink no further
+    slow.node.strategy._run._stats._scales = False  # as if its batch could shrink no further
     (warning,) = run.until(0.15).members[2].node.warnings()
     assert ADVICE[Cause.SLOW].reason in warning
     assert not run.members[0].node.warnings()

@@ -17,7 +17,7 @@ from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.gossip.race import rule
 from p2ptrain.strategies.gossip.race.hint import DEAD_STEPS, HINT
-from p2ptrain.strategies.gossip.race.team import Standing
+from p2ptrain.strategies.gossip.race.team import RaceRank
 
 ONE_LINE = 15 + 30 + 60
 """The steps of one candidate in each heat."""
@@ -85,7 +85,7 @@ class Race(SimSwarm):
         handle = liar.node.handle
 
         def told(effect):
-            is_standing = isinstance(effect, Send) and isinstance(effect.message, Standing)
+            is_standing = isinstance(effect, Send) and isinstance(effect.message, RaceRank)
             return Send(effect.to, lie(effect.message)) if is_standing else effect
 
         liar.node.handle = lambda now, event: list(map(told, handle(now, event)))
@@ -132,7 +132,7 @@ def test_the_waits_of_a_race_do_not_count_as_the_cost_of_an_exchange():
     def first_cost(race):
         (*_, host) = race.hosts
         race.world.run_until(lambda: host.number in race.notes["averaged"], 60, 0.05)
-        return host.node.context.pacing.gauges.exchange_cost
+        return host.node.context.pacing.stats.exchange_cost
 
     assert first_cost(Race(4)) <= first_cost(Race(4, race=False)) + 0.5
 
@@ -193,7 +193,7 @@ def test_a_false_claim_is_found_out():
 def test_one_member_cannot_declare_the_result(members):
     race = Race(members)
     liar, *honest = race.hosts
-    race.lets_lie(liar, lambda _: Standing((3, 3, 3), (), True))
+    race.lets_lie(liar, lambda _: RaceRank((3, 3, 3), (), True))
     assert race.finds_the_rate(honest)
 
 

@@ -148,7 +148,7 @@ def test_a_long_text_is_offered_a_base_unless_bases_have_read_it(source, is_offe
     settings = {"data": "shared", "source": source, "size": "350m", "context": 1024, "batch_size": 64}
     scratch = Manifest(name="x", task="text", task_config=settings, tokens=10**10)
     scratch = replace(scratch, plan=Plan(parameters=35 * 10**7, device="", step_s=7.0))
-    wishes = plan.Wishes(group=Group(12), has_strategy=False)
+    wishes = plan.PlanOptions(group=Group(12), has_strategy=False)
     found = plan._recommended(scratch, scratch, None, Amount(4e10, 4), named_card("RTX 4060"), wishes)
     assert (found and (found.model, found.lora, found.is_text_short)) == (
         ("Qwen/Qwen3-0.6B-Base", 0, False) if is_offered else None

@@ -13,7 +13,7 @@ from p2ptrain.control.api import Frame, Manners, Milestone, Progress, RecentSamp
 from p2ptrain.daemon.reporting.highlights import Tally, summarise
 from p2ptrain.daemon.training.roles import DUTIES
 from p2ptrain.display.milestones import sentence_of
-from p2ptrain.membership.credit.table import CreditRow, Figures, OwnCredit
+from p2ptrain.membership.credit.table import CreditRow, CreditTotals, OwnCredit
 from tests.tui.made import GUEST, HOSTILE, FakeNode, fortnight, frames
 from tests.tui.showing import SIZES, opened, press
 
@@ -61,7 +61,7 @@ def back() -> list[Frame]:
     *earlier, last = usual()
     quotes = {"computers:10": "", "solo:86400": "", "sentence:1": "I will not be [b]so[/b] long."}
     milestones = tuple(Milestone(key, last.time, sentence_of(key), quote) for key, quote in quotes.items())
-    earned = Figures(1_204_000, 30_000, 210_000_000, training_s=27_000)
+    earned = CreditTotals(1_204_000, 30_000, 210_000_000, training_s=27_000)
     status = replace(
         last.status,
         role=RoleView("evaluator", f"{DUTIES['evaluator']}; most others are 14 times as fast"),

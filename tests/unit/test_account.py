@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from p2ptrain.control.run import Account, Member, RunPoint, RunRollback
-from p2ptrain.daemon.reporting.run_summary import curve, exchange, roster
+from p2ptrain.daemon.reporting.run_status import curve, exchange, roster
 from p2ptrain.display import curve as display_curve
 from p2ptrain.display import curve_svg
 from p2ptrain.display import roster as display_roster

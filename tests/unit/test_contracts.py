@@ -186,7 +186,7 @@ def written_fields(source: str, owner: str) -> set[str]:
 @pytest.mark.parametrize(
     ("owner", "home"),
     [
-        ("board", "coordination/board.py"),
+        ("shared_state", "coordination/shared_state.py"),
         ("member", "strategies/diloco/state/member.py"),
         ("member.sent", "strategies/diloco/state/sent_work.py"),
         ("member.rounds", "strategies/diloco/state/round_stats.py"),

@@ -7,7 +7,7 @@ import pytest
 
 from p2ptrain.control.overview import Outcome, SwarmScore
 from p2ptrain.control.run import Account
-from p2ptrain.daemon.reporting.run_summary.outcome import INVITED, TRUSTED, VISITOR, Offers, Rank
+from p2ptrain.daemon.reporting.run_status.outcome import INVITED, TRUSTED, VISITOR, Offers, Rank
 from p2ptrain.display import overview as words
 from p2ptrain.display import svg
 from p2ptrain.home.config import Config

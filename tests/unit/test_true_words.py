@@ -9,7 +9,7 @@ from p2ptrain.daemon.reporting.highlights import Tally, summarise
 from p2ptrain.daemon.reporting.logs import sentence
 from p2ptrain.display import formatting
 from p2ptrain.display.names import with_names
-from p2ptrain.membership.credit.table import CreditRow, Figures, OwnCredit
+from p2ptrain.membership.credit.table import CreditRow, CreditTotals, OwnCredit
 from p2ptrain.node import strategies
 from p2ptrain.operations.tasks.descriptions import summary_of
 from p2ptrain.protocol.effects import Note
@@ -43,7 +43,7 @@ def test_an_event_names_members_in_lists_and_reasons():
 
 
 def credited(**figures):
-    return formatting.credit(OwnCredit(row=CreditRow("", "", "", "cpu", Figures(**figures))))
+    return formatting.credit(OwnCredit(row=CreditRow("", "", "", "cpu", CreditTotals(**figures))))
 
 
 def test_a_members_own_count_is_no_credit():
@@ -51,9 +51,9 @@ def test_a_members_own_count_is_no_credit():
     assert "online" not in credited(examples=5, served_bytes=10**6)
     assert "5 m online" in credited(online_s=300)
 
-    alone = Tally(3600, 224_000, credit=Figures(examples=224_000))
+    alone = Tally(3600, 224_000, credit=CreditTotals(examples=224_000))
     assert "peers" not in summarise(Tally(), alone, ())
-    together = Tally(3600, 224_000, credit=Figures(examples=224_000, training_s=1800))
+    together = Tally(3600, 224_000, credit=CreditTotals(examples=224_000, training_s=1800))
     assert "credited you with 30 m" in summarise(Tally(), together, ())
 
 

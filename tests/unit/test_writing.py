@@ -32,7 +32,7 @@ OTHER_WAYS = {
         data/records/record_files.py data/sources/workbooks.py models/gguf/outlook.py""",
     "a log, or a note that the disk is full": """cli/common/streams.py cli/common/starting/background.py
         cli/common/starting/pair_server.py daemon/daemon.py""",
-    "a command's output, which may be a pipe or must overwrite nothing": """operations/results/sorting.py
+    "a command's output, which may be a pipe or must overwrite nothing": """tasks/pictures/sorting.py
         cli/common/output.py cli/commands/status.py cli/commands/credit.py cli/common/predictions.py
         cli/commands/report/command.py cli/commands/demo.py cli/commands/task/command.py""",
     "/proc": "daemon/processes.py trainer/training/memory.py",

@@ -9,7 +9,7 @@ import click
 import pytest
 
 from p2ptrain.cli.commands.status import format_status
-from p2ptrain.display import curve, progress, run_summary
+from p2ptrain.display import curve, progress, run_status
 from p2ptrain.display import roster as display_roster
 from p2ptrain.display.formatting import number
 from tests.tui.conftest import parsed_once, utc  # noqa: F401 - fixtures
@@ -104,9 +104,9 @@ def check_views(scene, name, own):
     loss = status.overview.score.loss if scene == "end" else curve.latest(status.account).loss
     assert f"<dd>{number(loss)}</dd>" in own.page
     for view in (small, large, printed, report):
-        assert run_summary.work(status, now) in view
+        assert run_status.work(status, now) in view
     for view in (small, large, printed):
-        assert all(one.text in view for one in run_summary.warnings(status))
+        assert all(one.text in view for one in run_status.warnings(status))
         assert not re.search(r"weights [0-9a-f]{8}", view)
     for view in (large, page, report):
         assert all(mark in view for _, mark in curve.layout(status.account).marks)

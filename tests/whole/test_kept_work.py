@@ -8,7 +8,7 @@ import click
 
 from p2ptrain.cli.commands.peers import _rows
 from p2ptrain.cli.commands.status import format_status
-from p2ptrain.display import run_summary
+from p2ptrain.display import run_status
 from p2ptrain.net.blobs.pull import Puller
 from p2ptrain.protocol.errors import UnreachableError
 from tests.whole import fortnight
@@ -36,7 +36,7 @@ def unable_to_send(sender):
 
 
 def warnings_of(status):
-    return [one.text for one in run_summary.warnings(status)]
+    return [one.text for one in run_status.warnings(status)]
 
 
 async def story(swarm):

@@ -14,7 +14,7 @@ def test_only_those_who_came_by_the_public_invite_are_visitors_also_after_a_rene
         for seconds in (0, 22 * 86_400):
             await swarm.skip(seconds, then_s=120)
             await asyncio.sleep(5)
-            brief = swarm.founder.node.context.board.brief
+            brief = swarm.founder.node.context.shared_state.brief
             assert [brief.is_visitor(one.peer) for one in (swarm.founder, friend, visitor)] == [0, 0, 1]
         assert friend.folder.membership().leaf != first
 

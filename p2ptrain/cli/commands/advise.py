@@ -30,7 +30,7 @@ from p2ptrain.home.home import Home
 from p2ptrain.node.strategies import load
 from p2ptrain.operations.data.files import resolve_data_path
 from p2ptrain.operations.home import settings_or_defaults
-from p2ptrain.operations.plans import group_wishes, idle_gpu, in_brief
+from p2ptrain.operations.plans import group_options, idle_gpu, in_brief
 from p2ptrain.operations.plans.advice import (
     CARDS_GB,
     GptEstimate,
@@ -109,7 +109,7 @@ def advise(home: Home, /, task: str, json_file: str | None, verbose: bool, **opt
     config, is_text = settings_or_defaults(home), task == "text" and is_file_task(task)
     if not is_text and (options["gpu"] or options["tokens"]):
         raise click.UsageError("--gpu and --tokens need the task `text`; use --step-time.")
-    if not is_text and (told := group_wishes.given(options)):
+    if not is_text and (told := group_options.given(options)):
         raise click.UsageError(f"--{next(iter(told))} needs the task `text`; use --peers.")
     if mix.is_mix(options["data"] or ""):
         if not is_text:
@@ -150,13 +150,13 @@ def _more() -> list[str]:
 def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dict[str, Any], str]:
     load_torch()
     from p2ptrain.planning import hardware as hardwares
-    from p2ptrain.planning.plan import Wishes, with_plan
+    from p2ptrain.planning.plan import PlanOptions, with_plan
 
     settings, uplink = parse_settings(options["task_set"]), min(options["up"], options["down"])
     if "model" in settings and not options["data"]:
         raise ConfigError("a plan for a pretrained model needs its text", "add `--data FILE_OR_FOLDER`")
     local = Setup(task="text", **local_settings(config) | {"device": options["device"]})
-    card = group_wishes.card(options)
+    card = group_options.card(options)
     hardware = hardwares.named_card(card) if card else hardwares.this_computer(local)
     if options["step_time"] and not card:
         hardware = replace(hardware, name="your computer", is_gpu=True, memory_bytes=CARDS_GB[-1] * GIB)
@@ -171,20 +171,20 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     load(manifest.strategy)
     tokens = options["tokens"] and int(options["tokens"])
     bases: list[Recommendation] = []
-    wishes = Wishes(
+    plan_options = PlanOptions(
         on_base=bases.append,
         tokens=tokens,
         uplink=uplink,
         has_text=bool(options["data"]),
         is_final=False,
         has_strategy=bool(named),
-        **group_wishes.wishes(options),
+        **group_options.plan_options(options),
     )
     with waiting("planning the run"):
-        manifest = with_plan(manifest, hardware, local, wishes)
+        manifest = with_plan(manifest, hardware, local, plan_options)
     if not options["data"]:
         manifest = replace(manifest, task_config=manifest.task_config | {"source": AMPLE_DATA})
-    names = ("size", "context", "batch_size") if wishes.group else ("size", "context")
+    names = ("size", "context", "batch_size") if plan_options.group else ("size", "context")
     chosen = [f"{name}={manifest.task_config[name]}" for name in names if name in manifest.task_config]
     pairs = [*options["task_set"], *(one for one in chosen if one.partition("=")[0] not in settings)]
     flags = ["--tokens", str(Count(manifest.tokens))] if manifest.tokens else []
@@ -192,7 +192,7 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     flags += ["--strategy", manifest.strategy] if named or manifest.strategy != "gossip" else []
     line = ["--up", f"{8 * uplink / 1e6:g}Mbit"] if uplink != UP else []
     flags += line
-    flags += group_flags.flags(options if wishes.group else {"cycles": options["cycles"]})
+    flags += group_flags.flags(options if plan_options.group else {"cycles": options["cycles"]})
     command = _command("text", options | {"data": options["data"] or AMPLE_DATA}, pairs, flags)
     profile = cost_of(manifest, hardware)
     found = assess_strategies(profile, options, shares_text=manifest.task_config.get("data", "own") != "own")

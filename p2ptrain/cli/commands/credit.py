@@ -27,7 +27,7 @@ from p2ptrain.home.home import Home, lock_home
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.membership.credit.collector import ReceiptBook, SavedCredit
 from p2ptrain.membership.credit.records import TRANSFERS_MAX, row_of
-from p2ptrain.membership.credit.table import CARDS, CreditRow, Figures, OwnCredit
+from p2ptrain.membership.credit.table import CARDS, CreditRow, CreditTotals, OwnCredit
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.operations.home import daemon_status, find_swarm
 from p2ptrain.operations.outputs import likeness
@@ -36,7 +36,7 @@ from p2ptrain.operations.results.overview import read_overview
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError, writing
 from p2ptrain.protocol.types import peer_from_text
 
-Columns = dict[str, Callable[[Figures], str]]
+Columns = dict[str, Callable[[CreditTotals], str]]
 
 ROWS_SHOWN = 20
 WORK: Columns = {"in the model": in_model, "checked": checked}
@@ -74,8 +74,8 @@ def credit(
         warn(f"{cause}, so these figures are {_age(folder)}, and may be behind the swarm's")
     online = {one.peer for one in roster.members(status) if one.is_online} if status else set()
 
-    def figures(row: CreditRow) -> Figures:
-        return row.weeks.get(everyone.week, Figures()) if week else row.total
+    def figures(row: CreditRow) -> CreditTotals:
+        return row.weeks.get(everyone.week, CreditTotals()) if week else row.total
 
     def is_own(row: CreditRow) -> bool:
         return own.row is not None and row.id == own.row.id
@@ -234,7 +234,7 @@ def _show_own(own: OwnCredit, work: Columns) -> None:
             say(f"another {human_seconds(row.unconfirmed_s)} of training has fewer than three witnesses")
 
 
-def _cells(figures: Figures, work: Columns, training: str = "") -> list[str]:
+def _cells(figures: CreditTotals, work: Columns, training: str = "") -> list[str]:
     return [
         *(show(figures) for show in work.values()),
         training or human_seconds(figures.training_s),

@@ -30,7 +30,7 @@ from p2ptrain.cli.common.options import (
 from p2ptrain.cli.common.output import json_option, outputs, print_result, say
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.control.api import Status
-from p2ptrain.display import roster, run_summary
+from p2ptrain.display import roster, run_status
 from p2ptrain.display.formatting import human_bytes, percent, table
 from p2ptrain.display.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
 from p2ptrain.home.home import Home
@@ -201,7 +201,7 @@ class _Moves:
         self.told: list[str] = []
 
     def follow(self, status: Status) -> None:
-        move = run_summary.move(status.node, status.swarm.strategy, roster.names(status))
+        move = run_status.move(status.node, status.swarm.strategy, roster.names(status))
         if move and (sentence := f"{status.name} {move}") not in self.told:
             self.told.append(sentence)
             say(sentence)
@@ -340,7 +340,7 @@ def format_result(result: DemoResult) -> str:
         for row in result.peers
     ]
     better = sum(map(_gained, result.peers))
-    winner = [f"Who won: {result.outcome}."] if result.strategy in run_summary.SEARCHES else []
+    winner = [f"Who won: {result.outcome}."] if result.strategy in run_status.SEARCHES else []
     lines = [
         "",
         f"{result.task} with {result.strategy}, {result.steps} steps each; accuracy on unseen data:",

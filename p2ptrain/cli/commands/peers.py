@@ -145,9 +145,9 @@ def _apply(home: Home, command: PeerCommand) -> None:
     try:
         done = connect(home).peer(command)
     except NotRunningError:
-        from p2ptrain.daemon.peers.peer_book import PeerBook, apply_peer_command
+        from p2ptrain.daemon.peers.peer_registry import PeerRegistry, apply_peer_command
         from p2ptrain.net.trust.identity import Identity
 
-        book, node = PeerBook(home.peers), Identity.load(home.identity).peer
+        book, node = PeerRegistry(home.peers), Identity.load(home.identity).peer
         _, done = apply_peer_command(find_swarm(home, None), book, node, command, {})
     say(done.message)

@@ -31,7 +31,7 @@ from p2ptrain.control.api import Status
 from p2ptrain.display import brevity
 from p2ptrain.home.home import BOOTSTRAP_FILE, Home
 from p2ptrain.operations.home import connect, daemon_status, find_swarm
-from p2ptrain.operations.plans import group_wishes
+from p2ptrain.operations.plans import group_options
 from p2ptrain.operations.stopping import (
     already_running,
     how_to_switch,
@@ -222,7 +222,7 @@ def _may_ask(home: Home, options: dict[str, Any]) -> bool:
 
 def _describes_swarm(options: dict[str, Any]) -> bool:
     """Return whether the options say more about a swarm than its task and its name."""
-    names = ("data", "task_set", "share_data", "server", "strategy", "objective", *group_wishes.NAMES)
+    names = ("data", "task_set", "share_data", "server", "strategy", "objective", *group_options.NAMES)
     has_goal = options["steps"] is not None or options["tokens"] is not None
     return has_goal or any(options[name] for name in names)
 

@@ -25,7 +25,7 @@ from p2ptrain.display import (
     history,
     overview,
     progress,
-    run_summary,
+    run_status,
     scorecard,
     scores,
 )
@@ -120,7 +120,7 @@ def format_status(status: Status, now: float | None = None) -> str:
     admits = "admitting, " if node.state == "serving" and status.swarm.issuer else ""
     lines = [
         ("why", f"{admits}{node.reason}{until(node.until)}"),
-        *(("warning", one.text) for one in run_summary.warnings(status)),
+        *(("warning", one.text) for one in run_status.warnings(status)),
         (
             "members",
             display_roster.head_count(roster) if len(roster := display_roster.members(status)) > 1 else "",
@@ -144,7 +144,7 @@ def format_status(status: Status, now: float | None = None) -> str:
             ("saved", f"step {node.saved_step}"),
         ]
     lines[1:1] = [
-        ("now", run_summary.activity(status)),
+        ("now", run_status.activity(status)),
         ("race", node.race),
         ("download", history.download(status)),
     ]
@@ -162,8 +162,8 @@ def format_status(status: Status, now: float | None = None) -> str:
         lines.append(("worth it?", scorecard.worth(card)))
     lines[:0] = [
         ("trains", overview.subject(status.overview) if status.overview else ""),
-        ("swarm", run_summary.swarms_result(status)),
-        ("work", run_summary.work(status, now)),
+        ("swarm", run_status.swarms_result(status)),
+        ("work", run_status.work(status, now)),
         ("progress", progress.sentence(run, now)),
         ("model", curve.trend(status.account)),
         ("metrics", scores.own_metrics(status.node.metrics)),

@@ -6,7 +6,7 @@ from p2ptrain.cli.common import data_flags, group_flags
 from p2ptrain.cli.common.options import parse_settings
 from p2ptrain.display.formatting import in_hours, rounded
 from p2ptrain.operations.data.files import resolve_data_path
-from p2ptrain.operations.plans import group_wishes
+from p2ptrain.operations.plans import group_options
 from p2ptrain.operations.plans.plan_text import indented, shortfall
 from p2ptrain.planning.crowd import Crowd, crowd_of
 from p2ptrain.protocol.manifest import SHARED, Manifest
@@ -71,7 +71,7 @@ def doubts(manifest: Manifest, bases: list[Recommendation], options: dict[str, A
 
 
 def crowd(manifest: Manifest, options: dict[str, Any]) -> Crowd | None:
-    group = group_wishes.wishes(options)["group"]
+    group = group_options.plan_options(options)["group"]
     return crowd_of(manifest, group) if group and manifest.tokens else None
 
 

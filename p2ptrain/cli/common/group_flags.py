@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from p2ptrain.operations.plans.group_wishes import HERE, given
+from p2ptrain.operations.plans.group_options import HERE, given
 from p2ptrain.protocol.limits import PEERS_MAX
 from p2ptrain.protocol.validation import Duration
 

@@ -4,7 +4,7 @@ from datetime import datetime
 
 from p2ptrain.cli.common.output import paint
 from p2ptrain.control.api import Status
-from p2ptrain.display import brevity, formatting, history, overview, progress, run_summary, scorecard, scores
+from p2ptrain.display import brevity, formatting, history, overview, progress, run_status, scorecard, scores
 from p2ptrain.display import roster as display_roster
 from p2ptrain.display.formatting import clock, human_seconds
 from p2ptrain.operations.frontend import LINE_CHARS_MAX
@@ -28,12 +28,12 @@ def describe(status: Status) -> str:
     roster = display_roster.members(status)
     company = f"   {display_roster.head_count(roster)}" if len(roster) > 1 and node.state != "serving" else ""
     rows = [
-        *(("warning", one.text) for one in run_summary.warnings(status)),
+        *(("warning", one.text) for one in run_status.warnings(status)),
         ("why", _why(status)),
         ("download", history.download(status)),
-        ("work", "" if node.state == "finished" else run_summary.work(status, now)),
+        ("work", "" if node.state == "finished" else run_status.work(status, now)),
         ("score", _score(status, now)),
-        ("swarm", run_summary.swarms_result(status)),
+        ("swarm", run_status.swarms_result(status)),
         ("classes", scorecard.failing(status.scorecard)),
         ("metrics", scores.own_metrics(status.node.metrics)),
         ("worth it?", scorecard.worth(status.scorecard)),
@@ -61,7 +61,7 @@ def _why(status: Status) -> str:
         return limit
     has_problem = status.is_stalled or (status.account is not None and node.partners is None)
     if node.state == "training" and not has_problem:
-        activity = run_summary.activity(status)
+        activity = run_status.activity(status)
         is_held_up = activity.startswith("waiting") or formatting.state(status) != "training"
         return activity if is_held_up else limit
     return f"{node.reason}{until(node.until)}"

@@ -4,13 +4,13 @@ Each member evaluates the common model on its held-out data, and puts the figure
 *overall* score is their mean, with the weights that the members have in training. Scores are claims.
 
 These figures are *estimates*: members evaluate at different moments, and under `gossip` their weights differ
-a little. They choose the best weights. `node/ending/verdicts.py` then measures the true score of those.
+a little. They choose the best weights. `node/ending/peer_evaluator.py` then measures the true score of those.
 
 Invariants:
 
 1. Weights that a member has trained alone have no score, so they never become the best of the run.
 2. A member's figure counts only for the weights that it has left behind, and not after training without it.
-3. Weights never become the best by losing a member's figure; see `coordination_figures.filled`.
+3. Weights never become the best by losing a member's figure; see `comparison.filled`.
 4. While the model moves from one's data to another's, an old figure beside a new one looks better than any
    model is. So decisions count each member with the worse of its last two figures.
 """
@@ -24,8 +24,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination import figures as coordination_figures
-from p2ptrain.coordination.figures import Figure, Figures
+from p2ptrain.coordination import comparison
+from p2ptrain.coordination.comparison import Metrics, PeerMetrics
 from p2ptrain.membership.membership import Membership
 from p2ptrain.membership.report_store import ReportStore
 from p2ptrain.protocol import limits
@@ -77,7 +77,7 @@ class SavedScores(Struct):
     table: dict[PeerId, Score] = {}
     last: Overall | None = None
     best: Overall | None = None
-    best_figures: Figures = {}
+    best_figures: PeerMetrics = {}
     best_step: int = 0
     fresh: dict[PeerId, int] = {}
     steps: dict[PeerId, int] = {}
@@ -115,7 +115,7 @@ class Scores:
         self._is_text = is_text
         self.saved = SavedScores()
         self._before: dict[PeerId, float] = {}
-        self._recorded: Figures = {}
+        self._recorded: PeerMetrics = {}
         self._step = 0
 
     def begin(self, memory: bytes, examples: int, step: int) -> bytes:
@@ -126,13 +126,13 @@ class Scores:
         self._recorded = {}
         saved.table[self._me] = replace(self.own or Score(), examples=examples)
         if saved.best is not None and not saved.best_figures:  # the mean stands in for each
-            saved.best_figures = dict.fromkeys(self._losses(), Figure(saved.best.loss, saved.best.accuracy))
+            saved.best_figures = dict.fromkeys(self._losses(), Metrics(saved.best.loss, saved.best.accuracy))
         return rest
 
-    def recall_best(self, figures: Figures) -> None:
+    def recall_best(self, peer_metrics: PeerMetrics) -> None:
         """Take the figures of best weights that may be newer than the checkpoint."""
-        self.saved.best_figures = figures
-        self.saved.best = self.overall_of(figures)
+        self.saved.best_figures = peer_metrics
+        self.saved.best = self.overall_of(peer_metrics)
         self.saved.last = self.saved.last or self.saved.best
 
     def memory(self, rest: bytes) -> bytes:
@@ -208,32 +208,35 @@ class Scores:
     @property
     def is_complete(self) -> bool:
         """Whether no member's figure has gone out of date."""
-        return len(self._fresh_figures()) == len(self._losses())
+        return len(self._fresh_metrics()) == len(self._losses())
 
     def overall(self, now: Seconds) -> Overall | None:
         """Return the mean of all members' last figures; None until this one has scored the model."""
-        figures = self._figures()
-        if self._me not in figures:
+        peer_metrics = self._figures()
+        if self._me not in peer_metrics:
             return None
         return replace(
-            self.overall_of(figures), earlier=sum(not self._is_current(peer, now) for peer in figures)
+            self.overall_of(peer_metrics),
+            earlier=sum(not self._is_current(peer, now) for peer in peer_metrics),
         )
 
-    def overall_of(self, figures: Figures) -> Overall:
-        mean = coordination_figures.mean(figures, self.weights())
+    def overall_of(self, peer_metrics: PeerMetrics) -> Overall:
+        mean = comparison.mean(peer_metrics, self.weights())
         return Overall(
-            mean.loss, mean.accuracy, len(figures), 0, len(self.saved.table.keys() - figures.keys())
+            mean.loss, mean.accuracy, len(peer_metrics), 0, len(self.saved.table.keys() - peer_metrics.keys())
         )
 
     def _losses(self) -> dict[PeerId, float]:
         return {peer: one.loss for peer, one in self.saved.table.items() if one.loss is not None}
 
-    def _figures(self) -> Figures:
-        return {peer: Figure(loss, self.saved.table[peer].accuracy) for peer, loss in self._losses().items()}
+    def _figures(self) -> PeerMetrics:
+        return {peer: Metrics(loss, self.saved.table[peer].accuracy) for peer, loss in self._losses().items()}
 
-    def _fresh_figures(self) -> Figures:
-        figures = self._figures()
-        return {peer: one for peer, one in figures.items() if peer == self._me or peer in self.saved.fresh}
+    def _fresh_metrics(self) -> PeerMetrics:
+        peer_metrics = self._figures()
+        return {
+            peer: one for peer, one in peer_metrics.items() if peer == self._me or peer in self.saved.fresh
+        }
 
     def _is_current(self, peer: PeerId, now: Seconds) -> bool:
         """Return whether a member trains while this one does, or has finished as this one has."""
@@ -252,7 +255,7 @@ class Scores:
         if self.own is not None and math.isfinite(loss):
             self._set_table(self.saved.table | {self._me: replace(self.own, loss=loss, accuracy=accuracy)})
             self.saved.last = self.overall(now)
-            self._recorded = self._fresh_figures()
+            self._recorded = self._fresh_metrics()
 
     # -- the best weights ------------------------------------------------------------------------------
 
@@ -271,7 +274,7 @@ class Scores:
         self._take(new)
         return True
 
-    def may_replace(self, last: Figures, best: Figures) -> bool:
+    def may_replace(self, last: PeerMetrics, best: PeerMetrics) -> bool:
         """Return whether the weights with which a run ends may be its result, in place of the best."""
         absent = {peer: one for peer, one in best.items() if peer not in last}
         if not self._is_classifier and self._can_do_without(absent, is_result=True):
@@ -281,48 +284,48 @@ class Scores:
     @property
     def has_new_judge(self) -> bool:
         """Whether a member scores the common model who has not scored the best weights."""
-        return any(peer not in self.saved.best_figures for peer in self._fresh_figures())
+        return any(peer not in self.saved.best_figures for peer in self._fresh_metrics())
 
     def take(self) -> None:
         """Remember the weights that were just recorded as the best, whatever their score."""
-        if figures := self._believed(self._recorded):
-            self._take(figures)
+        if peer_metrics := self._believed(self._recorded):
+            self._take(peer_metrics)
 
-    def _take(self, figures: Figures) -> None:
-        self.recall_best(figures)
+    def _take(self, peer_metrics: PeerMetrics) -> None:
+        self.recall_best(peer_metrics)
         self.saved.best_step = self._step
 
     @property
     def _is_classifier(self) -> bool:
         return not self._is_text and self.own is not None and self.own.accuracy is not None
 
-    def _believed(self, figures: Figures) -> Figures:
-        return {peer: one for peer, one in figures.items() if peer in self.saved.table}
+    def _believed(self, peer_metrics: PeerMetrics) -> PeerMetrics:
+        return {peer: one for peer, one in peer_metrics.items() if peer in self.saved.table}
 
-    def _cautious(self) -> Figures:
+    def _cautious(self) -> PeerMetrics:
         return {
             peer: replace(one, loss=max(one.loss, self._before.get(peer, one.loss)))
             for peer, one in self._recorded.items()
         }
 
-    def _replaces(self, new: Figures, old: Figures, *, is_result: bool) -> bool:
+    def _replaces(self, new: PeerMetrics, old: PeerMetrics, *, is_result: bool) -> bool:
         if not old or len(old) == 1 < len(new):  # the first weights that several members have scored
             return True
         return not self.is_spoilt_for_all and self._is_preferred(new, old, is_result=is_result)
 
-    def _is_preferred(self, new: Figures, old: Figures, *, is_result: bool) -> bool:
+    def _is_preferred(self, new: PeerMetrics, old: PeerMetrics, *, is_result: bool) -> bool:
         weights = self.weights()
-        found = coordination_figures.mean(coordination_figures.filled(new, old), weights)
-        best = coordination_figures.mean(coordination_figures.filled(old, new), weights)
+        found = comparison.mean(comparison.filled(new, old), weights)
+        best = comparison.mean(comparison.filled(old, new), weights)
         if self._is_classifier and new.keys() != old.keys():
             return (found.accuracy or 0.0) > (best.accuracy or 0.0)
         if is_result and old.keys() <= new.keys():
             if self.has_finished_before:
-                return coordination_figures.beats(found, best, is_text=self._is_text)
-            return not coordination_figures.has_declined(found, best, is_text=self._is_text)
+                return comparison.beats(found, best, is_text=self._is_text)
+            return not comparison.has_declined(found, best, is_text=self._is_text)
         return found.loss < best.loss
 
-    def _can_do_without(self, absent: Figures, *, is_result: bool) -> bool:
+    def _can_do_without(self, absent: PeerMetrics, *, is_result: bool) -> bool:
         """Return whether the absent members may keep their figures, so that the others judge alone.
 
         They may if they have done little of the work. The others also judge the end of a language model's
@@ -333,23 +336,21 @@ class Scores:
         is_short = is_result and self._is_text and self._step - self.saved.best_step < minor
         return is_short or sum(steps.get(peer, 0) for peer in absent) < minor
 
-    def rise(self) -> tuple[Figure, Figure] | None:
+    def rise(self) -> tuple[Metrics, Metrics] | None:
         """Return the best and the last overall figure, on the data of the members that have scored both."""
         old = self._believed(self.saved.best_figures)
         both = {peer: one for peer, one in self._recorded.items() if peer in old}
         if not both or len(both) == 1 < len(old):  # one member's data cannot judge a model of everybody's
             return None
         weights = self.weights()
-        return coordination_figures.mean(
-            {peer: old[peer] for peer in both}, weights
-        ), coordination_figures.mean(both, weights)
+        return comparison.mean({peer: old[peer] for peer in both}, weights), comparison.mean(both, weights)
 
     @property
     def is_spoilt_for_all(self) -> bool:
         """Whether the loss has risen far for every member. Other members' data cannot explain that."""
-        return self.has_risen_for_all(partial(coordination_figures.is_spoilt, is_text=self._is_text))
+        return self.has_risen_for_all(partial(comparison.is_spoilt, is_text=self._is_text))
 
-    def has_risen_for_all(self, has_risen: Callable[[Figure, Figure], bool]) -> bool:
+    def has_risen_for_all(self, has_risen: Callable[[Metrics, Metrics], bool]) -> bool:
         """Return whether that holds for each member's last figure beside its best, and there are several."""
         old = self.saved.best_figures
         both = [(one, old[peer]) for peer, one in self._believed(self._recorded).items() if peer in old]

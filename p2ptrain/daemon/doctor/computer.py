@@ -36,7 +36,7 @@ from p2ptrain.system import machine
 from p2ptrain.system.server_install import is_server_install
 from p2ptrain.trainer import source_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
+from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStep
 
 MEMORY_MIN = GIB
 """The daemon and a trainer with a small model use half of this (measured)."""
@@ -244,7 +244,7 @@ def data(found: ProbeResult) -> Finding:
     if found.data_error:
         seen, _, repair = found.data_error.partition("\n")
         return failure("data", seen, repair)
-    if found.stage is ProbeStage.DATA:
+    if found.stage is ProbeStep.DATA:
         return ok("data", f"{found.examples:,} examples to train on")
     if found.task_version:
         return skipped("data", "not loaded in time: the data may be large or still downloading")

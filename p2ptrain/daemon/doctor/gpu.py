@@ -22,7 +22,7 @@ from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.system import portable
 from p2ptrain.system.installation import environment, shell_line
 from p2ptrain.system.polling import POLL_INTERVAL_S
-from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage, torch_names
+from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStep, torch_names
 
 PCI = Path("/sys/bus/pci/devices")
 KFD = Path("/dev/kfd")
@@ -142,7 +142,7 @@ def is_left_idle(cards: GraphicsCards, torch: Path | None = None) -> bool:
 
 def gpu(cards: GraphicsCards, found: ProbeResult, wanted: str = "auto") -> Finding:
     """Check that training uses the best available device. `wanted` is the device setting."""
-    if found.stage < ProbeStage.DEVICES:
+    if found.stage < ProbeStep.DEVICES:
         return _probe_failed(cards, found)
     if not found.chosen and not any(one.trouble for one in found.gpus):
         return failure(
@@ -230,7 +230,7 @@ def _probe_failed(cards: GraphicsCards, found: ProbeResult) -> Finding:
     if found.trouble:
         repair = reinstall(cards=replace(cards, amd=False))  # most are built in, and do without ROCm
         return failure("gpu", f"torch does not run: {found.trouble}", repair)
-    what = "torch" if found.stage is ProbeStage.BEGUN else "the GPU's driver"
+    what = "torch" if found.stage is ProbeStep.BEGUN else "the GPU's driver"
     return failure("gpu", f"not checked: {what} did not answer in time", _ASK_AGAIN)
 
 
@@ -361,7 +361,7 @@ class TorchProbe:
             for line in lines:
                 with contextlib.suppress(ValueError):  # something printed while Python started
                     self._found = msgspec.json.decode(line, type=ProbeResult)
-                if self._found.stage >= ProbeStage.TASK and not self._has_one_limit:
+                if self._found.stage >= ProbeStep.TASK and not self._has_one_limit:
                     self._deadline = time.monotonic() + PROBE_TIMEOUT_S
 
     def _read_errors(self) -> None:
@@ -372,10 +372,10 @@ class TorchProbe:
 
 def _with_error(found: ProbeResult, message: str) -> ProbeResult:
     """Attribute an error to the first stage that did not finish."""
-    if found.stage < ProbeStage.DEVICES:
+    if found.stage < ProbeStep.DEVICES:
         return replace(found, trouble=message)
     error = f"{message}\nthe task's own code failed: contact its author"
-    if found.stage is ProbeStage.DEVICES:
+    if found.stage is ProbeStep.DEVICES:
         return replace(found, task_error=error)
     return replace(found, data_error=error)
 

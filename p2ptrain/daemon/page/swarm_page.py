@@ -292,7 +292,7 @@ class SwarmPage:
             sample_by=next(map(short, senders), "") if progress.sample else "",
             lost=content.lost_work(snapshots.read(parts.folder), manifest.example_tokens),
             account=replace(account, members=(), delivered=None, is_founder=False),
-            is_split=parts.driver.node.context.board.is_split,
+            is_split=parts.driver.node.context.shared_state.is_split,
             is_too_good=any(one.startswith(TOO_GOOD) for one in sentences_of(view.caveats)),
         )
 

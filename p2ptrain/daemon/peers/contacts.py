@@ -39,7 +39,7 @@ def saved_contacts(folder: SwarmFolder, *, expired: bool = False) -> dict[PeerId
     return found
 
 
-class ContactBook:
+class ContactRegistry:
     """Signed contacts by peer, in memory and in the swarm's folder."""
 
     def __init__(self, folder: SwarmFolder, opener: Opener) -> None:

@@ -16,7 +16,7 @@ from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.admission.admitting import (
     RENEWAL_CHECK_S,
     Admission,
-    AdmissionBook,
+    AdmissionRegistry,
     JoinRefusedError,
     ProvedRequest,
     Refusal,
@@ -140,7 +140,7 @@ class IssuerRole:
             logger.info("the right to admit members was renewed until %s", f"{self._own.expires:%Y-%m-%d}")
         self._delegate(root, [peer for peer, one in self._state().delegates.items() if needs_renewal(one)])
 
-    def _save_book(self, book: AdmissionBook) -> None:
+    def _save_book(self, book: AdmissionRegistry) -> None:
         """Also delegate to members that used an issuer invite. A certificate's role is no proof of one."""
         self._folder.save_admitted(book)
         root = self._folder.root()

@@ -13,12 +13,12 @@ from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.clock import are_all_out_of_date, clock_trouble, watch_clock
-from p2ptrain.daemon.peers.contacts import FORMER_MAX, ContactBook, saved_contacts
+from p2ptrain.daemon.peers.contacts import FORMER_MAX, ContactRegistry, saved_contacts
 from p2ptrain.daemon.peers.copies import CopyGuard
 from p2ptrain.daemon.peers.invites import choose_entry_points
 from p2ptrain.daemon.peers.lan import JoinApproval, LanService
 from p2ptrain.daemon.peers.membership import MembershipManager
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.daemon.peers.reachability import NatTraversal, is_only_here, own_addresses
 from p2ptrain.daemon.peers.relaying import relay_limits, relay_trouble
 from p2ptrain.daemon.peers.removal_notices import RemovalNotices
@@ -87,7 +87,7 @@ class SwarmNetwork:
         identity: Identity,
         contact: Contact,
         codec: MessageCodec,
-        book: PeerBook,
+        book: PeerRegistry,
     ) -> None:
         self.membership = folder.membership()
         self._config = config
@@ -111,7 +111,7 @@ class SwarmNetwork:
         root = self.membership.root
         verifier = SwarmVerifier(root, self.is_refused, void=self.manager.voids)
         self.opener = Opener(verifier, self.membership.swarm, codec)
-        self.contacts = ContactBook(folder, self.opener)
+        self.contacts = ContactRegistry(folder, self.opener)
         record = folder.record()
         self._join_server = JoinServer(
             None, identity.peer, record.manifest, record.manifest_signature, self._introductions

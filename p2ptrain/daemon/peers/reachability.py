@@ -8,7 +8,7 @@ from functools import partial
 import psutil
 
 from p2ptrain.daemon.doctor.reachability import CLOCK_WRONG_S
-from p2ptrain.daemon.peers.contacts import ContactBook
+from p2ptrain.daemon.peers.contacts import ContactRegistry
 from p2ptrain.home.config import NetworkSettings, named_address
 from p2ptrain.net.addresses import (
     IP_FAMILIES,
@@ -293,7 +293,7 @@ class NatTraversal:
         identity: Identity,
         port: int,
         transport: Transport,
-        contacts: ContactBook,
+        contacts: ContactRegistry,
         changed: Callable[[tuple[str, ...]], None],
     ) -> None:
         self._port = port

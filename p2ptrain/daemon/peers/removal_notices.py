@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.daemon.peers.contacts import ContactBook
+from p2ptrain.daemon.peers.contacts import ContactRegistry
 from p2ptrain.daemon.peers.membership import MembershipManager
 from p2ptrain.net.admission.join import NETWORKS_MAX, network_of
 from p2ptrain.net.admission.succession import OwnerVote, VoteAction
@@ -50,7 +50,7 @@ class Notice(Struct, frozen=True, array_like=True):
 class RemovalNotices:
     """Set `transport` first."""
 
-    def __init__(self, manager: MembershipManager, contacts: ContactBook) -> None:
+    def __init__(self, manager: MembershipManager, contacts: ContactRegistry) -> None:
         self.transport: Transport
         self._manager = manager
         self._contacts = contacts

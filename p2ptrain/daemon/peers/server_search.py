@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from p2ptrain.control.api import Finding
 from p2ptrain.daemon.doctor.findings import warning
 from p2ptrain.daemon.peers.clock import blames_a_date
-from p2ptrain.daemon.peers.contacts import ContactBook
+from p2ptrain.daemon.peers.contacts import ContactRegistry
 from p2ptrain.daemon.peers.membership import MembershipManager
 from p2ptrain.net.addresses import Address, address_or_none, parse_address
 from p2ptrain.net.admission.invite import EntryPoint
@@ -57,7 +57,7 @@ class ServerSearch:
     def __init__(
         self,
         manager: MembershipManager,
-        contacts: ContactBook,
+        contacts: ContactRegistry,
         transport: Transport,
         here: PeerId,
         members: Callable[[], int],

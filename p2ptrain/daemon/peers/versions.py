@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from p2ptrain.control.api import Finding, OtherVersion
 from p2ptrain.control.run import Member
 from p2ptrain.daemon.doctor.findings import warning
-from p2ptrain.daemon.peers.contacts import ContactBook
+from p2ptrain.daemon.peers.contacts import ContactRegistry
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.net.channel.versions import OtherProtocolError
 from p2ptrain.net.event_loop import loop_time
@@ -35,7 +35,7 @@ class VersionWatch:
         self,
         node: Node,
         transport: Transport,
-        contacts: ContactBook,
+        contacts: ContactRegistry,
         is_refused: Callable[[PeerId], bool],
         name_of: Callable[[str], str],
     ) -> None:

@@ -210,14 +210,14 @@ class CreditService:
             await asyncio.sleep(TICK_S)
 
     def _count_work(self) -> None:
-        board, meter = self._node.context.board, self._collector.meter
+        shared_state, meter = self._node.context.shared_state, self._collector.meter
         workers: set[PeerId] = set()
-        for counted in board.take_counted():
+        for counted in shared_state.take_counted():
             examples = {peer: round(one * meter.example_worth) for peer, one in counted.examples.items()}
-            self._work.add(Place(self._stage, board.rollbacks, counted.work), examples, _unix_s())
+            self._work.add(Place(self._stage, shared_state.rollbacks, counted.work), examples, _unix_s())
             workers |= examples.keys()
         if not self._trains:
-            meter.on_counted(sorted(workers), has_ended=board.has_ended)
+            meter.on_counted(sorted(workers), has_ended=shared_state.has_ended)
 
     def _save_work(self) -> None:
         if self._work.place != self._saved_work:
@@ -306,7 +306,7 @@ class CreditService:
 
     async def _pull(self, peer: PeerId) -> None:
         context = self._node.context
-        if context.manifest.has_history and peer in context.board.brief.trusted:
+        if context.manifest.has_history and peer in context.shared_state.brief.trusted:
             theirs = await self._ask(peer, WORK, None)
             self._work = max(theirs, self._work, key=lambda one: one.total)
         while True:

@@ -10,7 +10,7 @@ from filelock import FileLock
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.daemon.peers.contacts import ContactBook
+from p2ptrain.daemon.peers.contacts import ContactRegistry
 from p2ptrain.daemon.peers.invites import entry_points
 from p2ptrain.daemon.peers.membership import MembershipManager
 from p2ptrain.daemon.public.profile import set_profile
@@ -125,7 +125,7 @@ class ServerConnector:
         manager: MembershipManager,
         join_server: JoinServer,
         transport: Transport,
-        contacts: ContactBook,
+        contacts: ContactRegistry,
         addresses: Callable[[], tuple[str, ...]],
     ) -> None:
         self.wake = asyncio.Event()

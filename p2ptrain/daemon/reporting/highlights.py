@@ -25,7 +25,7 @@ from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.display.formatting import human_bytes, human_seconds, milestone, number
 from p2ptrain.display.milestones import SOLO_S, newly_reached, sentence_of
 from p2ptrain.display.progress import TEXT_TASKS
-from p2ptrain.membership.credit.table import Figures, OwnCredit
+from p2ptrain.membership.credit.table import CreditTotals, OwnCredit
 from p2ptrain.net.event_loop import in_daemon_thread, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView
@@ -116,7 +116,7 @@ class Tally(Struct, frozen=True):
     samples: Natural = 0
     loss: float | None = None
     accuracy: float | None = None
-    credit: Figures = Figures()
+    credit: CreditTotals = CreditTotals()
     is_finished: bool = False
 
 

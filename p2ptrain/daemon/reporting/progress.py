@@ -128,7 +128,7 @@ class ProgressTracker:
 
     Attributes:
         sample: what a language model wrote last.
-        account: the run as a whole, which `AccountService` sets.
+        account: the run as a whole, which `RunStatusService` sets.
         outcome, manifest: how it has ended, and its latest goal. `OutcomeExchange` sets them.
         authors: counts the members whose summaries are here.
     """
@@ -171,7 +171,7 @@ class ProgressTracker:
         reports = [] if self._trains else self._reports()
         is_finished = node.state == State.FINISHED or (bool(reports) and all(one.finished for one in reports))
         if manifest.has_history and is_joint and not self._trains:
-            is_finished = self._node.context.board.has_ended or (is_finished and record.steps >= goal)
+            is_finished = self._node.context.shared_state.has_ended or (is_finished and record.steps >= goal)
         is_finished |= self.outcome is not None and not self._trains
         is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
         plan = manifest.plan if is_joint else None
@@ -180,7 +180,7 @@ class ProgressTracker:
         speed = self._members_speed(now)
         at_this_pace = now + left / speed if speed else self._pace.reaches(goal, now)
         end = daily_pace.end(now, left, at_this_pace, daily=daily, last_per_s=record.steps_per_s, plan=plan)
-        surplus_steps = self._node.context.board.surplus_steps
+        surplus_steps = self._node.context.shared_state.surplus_steps
         if surplus_steps and manifest.dates and end.at is not None and end.at < manifest.dates.ends:
             end = daily_pace.End(manifest.dates.ends, "plan")
         is_soon = end.at is not None and end.at < now + DAY_S
@@ -316,8 +316,10 @@ class ProgressTracker:
         if self.outcome is not None and not self._trains:  # a latecomer's steps are not the run's
             return self.outcome.steps, 0
         if self.manifest.swarm_steps and self.manifest.has_history:
-            board = self._node.context.board
-            return node.swarm_step, board.changes if board.is_current else -len(board.heard)
+            shared_state = self._node.context.shared_state
+            return node.swarm_step, shared_state.changes if shared_state.is_current else -len(
+                shared_state.heard
+            )
         if self.manifest.swarm_steps:
             return node.swarm_step, sum(1 for _ in self._node.reports.entries())
         if self._trains:

@@ -11,7 +11,7 @@ import msgspec
 from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
 from p2ptrain.daemon.reporting.logs import QUIET, RingBuffer, describe, events, logger, sentence
 from p2ptrain.display.formatting import evenly_spaced
-from p2ptrain.home.history import LINEAGE_EVENTS, History, PresenceTracker, read, read_turns, turn_of
+from p2ptrain.home.history import LINEAGE_EVENTS, MetricsWriter, PresenceTracker, read, read_turns, turn_of
 from p2ptrain.net.channel.link import REPLACED
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import loop_time, wait_for_event
@@ -260,7 +260,7 @@ class ProgressRecorder:
         meter: TrainingMeter,
         rates: TransferRates,
         watch_feed: WatchFeed,
-        history: History | None,
+        history: MetricsWriter | None,
     ) -> None:
         self._node, self._transport = node, transport
         self._meter, self._presence, self._rates = meter, PresenceTracker(meter.boot), rates

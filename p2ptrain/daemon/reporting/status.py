@@ -18,7 +18,7 @@ from p2ptrain.control.run import Member
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.daemon.peers.versions import version_troubles
 from p2ptrain.daemon.public.credit import CreditService
 from p2ptrain.daemon.reporting.highlights import Highlights
@@ -73,7 +73,7 @@ class Components:
     trainer: TrainerProcess
     notes: NoteLog
     rates: TransferRates
-    book: PeerBook
+    book: PeerRegistry
     enforcer: ResourceEnforcer
     shared_files: SharedFileFetcher
     credit: CreditService

@@ -2,7 +2,7 @@
 
 POST /outcome    a `Word` -> another
 
-`reporting/run_summary/outcome.py` decides whose word holds. Members believe only trusted members' answers.
+`reporting/run_status/outcome.py` decides whose word holds. Members believe only trusted members' answers.
 """
 
 import asyncio
@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from p2ptrain.control.overview import Outcome
 from p2ptrain.coordination.result import ends_with_snapshot, has_common_model
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.reporting.run_summary.outcome import INVITED, TRUSTED, VISITOR, Offers, Rank
-from p2ptrain.daemon.reporting.run_summary.own_outcome import OwnOutcome
+from p2ptrain.daemon.reporting.run_status.outcome import INVITED, TRUSTED, VISITOR, Offers, Rank
+from p2ptrain.daemon.reporting.run_status.own_outcome import OwnOutcome
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.daemon.training.shared_files import download, timeout_for
 from p2ptrain.home import outcome as home_outcome
@@ -113,7 +113,7 @@ class OutcomeExchange:
         return self._node.state is State.SERVING
 
     def _rank(self, peer: PeerId) -> Rank:
-        brief = self._node.context.board.brief
+        brief = self._node.context.shared_state.brief
         trust = TRUSTED if peer in brief.trusted else VISITOR if brief.is_visitor(peer) else INVITED
         slot = self._parts.driver.slot_of(peer)
         return Rank(trust, limits.PEERS_MAX if slot is None else slot)
@@ -134,7 +134,7 @@ class OutcomeExchange:
         if self._outcome is not None:
             reports = (one.report for one in self._node.reports.entries())
             training = {one.sender: one.message.step for one in reports if not one.message.finished}
-            offers.observe(training, is_checked=self._node.context.board.has_ended)
+            offers.observe(training, is_checked=self._node.context.shared_state.has_ended)
         if not self._fits(self._outcome):
             offers.adopt(None)
         if own and (self._outcome is None or self._replaces(own, self._outcome)):
@@ -157,7 +157,7 @@ class OutcomeExchange:
             self._manifest = self._parts.progress.manifest = self._parts.folder.manifest()
         if outcome is None or manager.revokes(peer_from_text(outcome.author)):
             return False
-        if (count := self._node.context.board.rollbacks) != self._rollbacks[0]:
+        if (count := self._node.context.shared_state.rollbacks) != self._rollbacks[0]:
             self._rollbacks = count, snapshots.read(self._parts.folder).count
         is_undone = outcome.rollbacks < self._rollbacks[1]
         return home_outcome.is_for(outcome, self._manifest, self._stage) and not is_undone
@@ -166,7 +166,7 @@ class OutcomeExchange:
 
     async def _ask(self, own: Outcome | None) -> None:
         """Offer this member's outcome to the servers, and learn theirs. Without any, ask the founder."""
-        connected, trusted = self._transport.connected, self._node.context.board.brief.trusted
+        connected, trusted = self._transport.connected, self._node.context.shared_state.brief.trusted
         servers = sorted((one for one in self._node.bootstraps if one in connected), key=self._rank)
         peers = servers[:ASKED_MAX]
         if not (set(servers) & set(trusted) or self._parts.here in trusted):
@@ -220,7 +220,7 @@ class OutcomeExchange:
 
     @property
     def _bytes_max(self) -> int:
-        return self._node.context.board.brief.keep_bytes
+        return self._node.context.shared_state.brief.keep_bytes
 
     @property
     def _is_copying(self) -> bool:
@@ -230,7 +230,7 @@ class OutcomeExchange:
         if outcome.blob:
             has_weights = home_result.holds(self._parts.folder, outcome.blob)
         else:
-            has_weights = ends_with_snapshot(self._manifest) and self._node.context.board.has_ended
+            has_weights = ends_with_snapshot(self._manifest) and self._node.context.shared_state.has_ended
         return has_weights and not self._parts.network.keeper.files.wanted(limits.BLOB_BYTES_MAX)
 
     def _copy(self) -> None:

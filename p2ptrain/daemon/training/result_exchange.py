@@ -14,15 +14,15 @@ from types import NoneType
 from typing import Literal
 
 from p2ptrain.control.result import FetchState
-from p2ptrain.coordination.board import SNAPSHOT_WANTED
 from p2ptrain.coordination.result import goal_digest
+from p2ptrain.coordination.shared_state import SNAPSHOT_WANTED
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.daemon.training.outcome_exchange import OutcomeExchange
 from p2ptrain.daemon.training.shared_files import download
 from p2ptrain.daemon.training.summaries import SummaryExchange
 from p2ptrain.home import result as home_result
-from p2ptrain.home.result import Fetched, Held, ResultFile, Standing
+from p2ptrain.home.result import Fetched, Held, ResultFile, RunProgress
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.net.trust.certificates import wall_clock
@@ -79,7 +79,7 @@ class ResultExchange:
 
     # -- answering -------------------------------------------------------------------------------------
 
-    def _standing(self) -> Standing:
+    def _standing(self) -> RunProgress:
         return home_result.standing(self._parts.folder, self._file.stored.result, self._node.work)
 
     def _held(self) -> Held | None:
@@ -90,11 +90,11 @@ class ResultExchange:
         offer = context.held(result.settled_offer) or context.held(result.offer)
         if context.manifest.has_history and result.kept is None:
             self._parts.driver.feed(inputs.TimerFired(STRATEGY_TIMER + SNAPSHOT_WANTED))
-            newest = context.board.snapshot
+            newest = context.shared_state.snapshot
             if newest is not None and (
                 offer is None or result.best is None or newest.steps >= result.best.work
             ):
-                standing = Standing(own.rollbacks, own.is_final or newest.is_final, newest.steps)
+                standing = RunProgress(own.rollbacks, own.is_final or newest.is_final, newest.steps)
                 return Held(self._stage, standing, newest.parts, True, goal)
         if self._node.must_write_result:
             return Held(self._stage, own, (), goal=goal)
@@ -109,7 +109,7 @@ class ResultExchange:
         if outcome is None or not (outcome.blob and home_result.holds(self._parts.folder, outcome.blob)):
             return None
         piece = Piece(BlobId(Ref(outcome.blob)), outcome.size_bytes)
-        standing = Standing(outcome.rollbacks, True, outcome.work)
+        standing = RunProgress(outcome.rollbacks, True, outcome.work)
         return Held(self._stage, standing, (piece,), False, bytes.fromhex(outcome.goal), outcome.weights)
 
     # -- fetching --------------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class ResultExchange:
         outcome = self._parts.progress.outcome
         is_final = report.finished and (outcome is None or outcome.blob in ("", report.offer.blob))
         is_final &= report.end is None or self._is_for_this_goal(report.end.goal)
-        standing = Standing(self._standing().rollbacks, is_final, report.step)
+        standing = RunProgress(self._standing().rollbacks, is_final, report.step)
         return Held(self._stage, standing, (_piece(report.offer),))
 
     def _kept_by_servers(self, answered: dict[PeerId, Held]) -> dict[PeerId, Held]:

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.shared_files import download
 from p2ptrain.home import summaries as home_summaries
@@ -98,7 +98,12 @@ class SummaryExchange:
     """Build it before listening, in a swarm that has summaries."""
 
     def __init__(
-        self, folder: SwarmFolder, identity: Identity, network: SwarmNetwork, driver: Driver, book: PeerBook
+        self,
+        folder: SwarmFolder,
+        identity: Identity,
+        network: SwarmNetwork,
+        driver: Driver,
+        book: PeerRegistry,
     ) -> None:
         self._folder = folder
         self._stage = folder.stage()

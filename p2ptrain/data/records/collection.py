@@ -102,10 +102,10 @@ class Reader:
         """Whether records with a sender and a text are a chat."""
         return not (self.is_earlier or self.format.names_fields)
 
-    def record(self, raw: Any, place: str, account: ReadingReport) -> Record:
+    def record(self, raw: Any, place: str, report: ReadingReport) -> Record:
         """See `Format.record`. What it returns is shallow enough for any recursion."""
         with suppress(RecursionError):
-            record = self.format.record(raw, place, account)
+            record = self.format.record(raw, place, report)
             if not isinstance(record, Conversation):
                 return record
             if not limits.is_too_deep(record.messages, record.tools, record.options):

@@ -77,21 +77,21 @@ class Format:
         self.names_fields = bool(field) or not ROLES.keys() >= set(self._renamed.values())
         self.wanted = {self._field} if field else NAMES | self._renamed.keys()
 
-    def record(self, raw: Any, place: str, account: ReadingReport) -> Record:
+    def record(self, raw: Any, place: str, report: ReadingReport) -> Record:
         """Convert a JSON value, and account for the fields that it does not use. Raises BadRecordError."""
         if _is_empty(raw):
             raise BadRecordError("empty")
         if isinstance(raw, str):
             return raw
         if isinstance(raw, Talk):
-            return self._talk(raw, place, account)
+            return self._talk(raw, place, report)
         reading = _Reading(self._renamed)
         fields = reading.fields(raw if isinstance(raw, dict) else {"messages": raw}, "")
         record = reading.only(fields, self._field) if self._field else reading.record(fields)
         for name in dict.fromkeys(name for one in reading.opened for name in one.unused()):
-            account.note("record", f"the field {name} is not used", place)
+            report.note("record", f"the field {name} is not used", place)
         if reading.guessed:
-            account.note("record", f"the only field, `{clean(reading.guessed)}`, is taken as the text", place)
+            report.note("record", f"the only field, `{clean(reading.guessed)}`, is taken as the text", place)
         return record
 
     def used(self, names: Collection[str]) -> tuple[str, ...]:
@@ -101,12 +101,12 @@ class Format:
         keys |= {*NAMES, *MEDIA, *VERDICTS, "functions", "chattemplatekwargs"} if keys and may_talk else set()
         return tuple(one for one in names if _key(one) in keys)
 
-    def _talk(self, talk: Talk, place: str, account: ReadingReport) -> Record:
+    def _talk(self, talk: Talk, place: str, report: ReadingReport) -> Record:
         """It is text, unless `fields` names the assistant. All others are then the user."""
         answering = {own for own, usual in self._renamed.items() if ROLES.get(usual) == "assistant"}
         if not answering:
             what = "a chat between people, read as text; `--set fields=assistant:NAME` learns one's answers"
-            account.note("record", what, place)
+            report.note("record", what, place)
             return "\n".join(f"{sender}: {text}" for sender, text in talk.messages)
         turns: list[Message] = [
             {"role": "assistant" if answers else "user", "content": "\n".join(text for _, text in run)}

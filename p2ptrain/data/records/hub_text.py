@@ -126,14 +126,14 @@ class HubRecords:
         return self._stored(records)
 
     def _stored(self, records: Iterator[tuple[str, Any]]) -> Iterator[bytes]:
-        account = self.contents.account
+        report = self.contents.account
         reason = ""
         used = 0
         seen = set[int]()
         found: Iterator[Found] = ((place, raw, None) for place, raw in records)
-        for _, raw, _ in messengers.in_rows(found, account) if self._reader.has_rows else found:
+        for _, raw, _ in messengers.in_rows(found, report) if self._reader.has_rows else found:
             try:
-                record = self._reader.record(raw, "", account)
+                record = self._reader.record(raw, "", report)
                 if (stored := self._reader.stored(record)) in self._withheld:
                     raise BadRecordError("the held-out data has the same")
                 if self._reader.drops_duplicates and isinstance(record, str):
@@ -141,7 +141,7 @@ class HubRecords:
                         raise BadRecordError(splits.DUPLICATE)
                     seen.add(key)
             except BadRecordError as error:
-                account.leave_out("record", reason := str(error))
+                report.leave_out("record", reason := str(error))
                 continue
             self.contents.count(type(record))
             used += 1

@@ -26,31 +26,31 @@ MESSAGE_LIST = re.compile(r'\[\s*\{\s*"(role|from|content"\s*:\s*"(\\.|[^"\\])*+
 
 
 def read_json(
-    file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport, *, has_chats: bool = True
+    file: Path, wanted: Collection[str], how: Dialect, report: ReadingReport, *, has_chats: bool = True
 ) -> Iterator[Found]:
-    with open_text(file, how.encoding_of(file), account) as stream:
+    with open_text(file, how.encoding_of(file), report) as stream:
         for place, value in _JsonValues(file, stream):
             is_nested = isinstance(value, dict) and any(
                 isinstance(one, list | dict) for one in value.values()
             )
             may_be_export = has_chats and (is_nested or isinstance(value, list))
             if may_be_export and (chats := messengers.chats_in(value, wanted)):
-                yield from messengers.stretches(chats, place, account)
+                yield from messengers.stretches(chats, place, report)
             elif is_nested:
-                yield from _unwrapped(file, place, value, wanted, account)
+                yield from _unwrapped(file, place, value, wanted, report)
             else:
                 yield place, value, None
 
 
 def _unwrapped(
-    file: Path, place: str, value: dict[str, Any], wanted: Collection[str], account: ReadingReport
+    file: Path, place: str, value: dict[str, Any], wanted: Collection[str], report: ReadingReport
 ) -> Iterator[Found]:
     """Yield the records inside an object, or the object itself if it wraps none."""
     columns = list(value.values())
     if lists := _record_lists(value, wanted):
         # {"data": [...]} or {"train": [...], "test": [...]}
         for name in sorted(value.keys() - lists.keys()):
-            account.leave_out("field", f"`{name[:40]}` is beside the records", place)
+            report.leave_out("field", f"`{name[:40]}` is beside the records", place)
         for name, records in lists.items():
             for at, record in enumerate(records, 1):
                 yield f"`{name}` item {at}", record, WORDS.get(name.lower())

@@ -126,14 +126,14 @@ def _joined(text: Any) -> str:
     return "".join(one for one in texts if isinstance(one, str))
 
 
-def stretches(chats: Iterable[Chat], place: str, account: ReadingReport) -> Iterator[Found]:
+def stretches(chats: Iterable[Chat], place: str, report: ReadingReport) -> Iterator[Found]:
     """Cut from the oldest message on, so that a later export has the same stretches, and more."""
     for number, (about, messages) in enumerate(chats, 1):
         if about.get("type") == "verification_codes" or about.get("id") == TELEGRAM:
-            account.leave_out("chat", "it has login codes", f"{place} chat {number}")
+            report.leave_out("chat", "it has login codes", f"{place} chat {number}")
             continue
         said = [one for one in messages if one.text]
-        account.leave_out("message", "no text, as with a picture or a call", count=len(messages) - len(said))
+        report.leave_out("message", "no text, as with a picture or a call", count=len(messages) - len(said))
         people = People.of({one.sender for one in messages}, (one.text for one in said))
         stretch, chars, first = list[tuple[str, str]](), 0, 1
         for at, message in enumerate(sorted(said, key=lambda one: one.time), 1):
@@ -143,7 +143,7 @@ def stretches(chats: Iterable[Chat], place: str, account: ReadingReport) -> Iter
                 stretch, chars, first = [], 0, at + 1
 
 
-def in_rows(records: Iterator[Found], account: ReadingReport) -> Iterator[Found]:
+def in_rows(records: Iterator[Found], report: ReadingReport) -> Iterator[Found]:
     """Pass a file's records on, or the stretches of its chats if they are messages."""
     first, messages, chars = list[Found](), list[Message](), 0
     for record in islice(records, JUDGED_ROWS):
@@ -154,7 +154,7 @@ def in_rows(records: Iterator[Found], account: ReadingReport) -> Iterator[Found]
         if len(first) > 2 * len(messages) + SENDERS_FEW or chars > JUDGED_ROWS * STRETCH_CHARS:
             break
     if 2 * len(messages) >= len(first) and _are_of_a_chat([one for one in messages if one.text]):
-        yield from stretches(_chats_of(_row(raw) for _, raw, _ in chain(first, records)), "", account)
+        yield from stretches(_chats_of(_row(raw) for _, raw, _ in chain(first, records)), "", report)
     else:
         yield from chain(first, records)
 

@@ -30,7 +30,7 @@ JSON = (".jsonl", ".ndjson", ".json")
 
 
 def _read_parquet(
-    file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport
+    file: Path, wanted: Collection[str], how: Dialect, report: ReadingReport
 ) -> Iterator[Found]:
     from p2ptrain.data.sources import parquet
 
@@ -44,20 +44,20 @@ def _read_parquet(
             yield f"row {at}", without_padding(row), None
 
 
-def _read_csv(file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport) -> Iterator[Found]:
-    with open_text(file, how.encoding_of(file), account) as stream:
+def _read_csv(file: Path, wanted: Collection[str], how: Dialect, report: ReadingReport) -> Iterator[Found]:
+    with open_text(file, how.encoding_of(file), report) as stream:
         header = row_readers.csv_header(stream.read(MIB), wanted, how)
         stream.seek(0)
-        rows = row_readers.csv_rows(file, stream, header, how, account)
-        yield from _rows(file, header, rows, account)
+        rows = row_readers.csv_rows(file, stream, header, how, report)
+        yield from _rows(file, header, rows, report)
 
 
 def _read_workbook(
-    file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport
+    file: Path, wanted: Collection[str], how: Dialect, report: ReadingReport
 ) -> Iterator[Found]:
     with _on_disk(file) as path:
-        header, rows = row_readers.workbook_rows(path, wanted, how, account)
-        yield from _rows(file, header, rows, account)
+        header, rows = row_readers.workbook_rows(path, wanted, how, report)
+        yield from _rows(file, header, rows, report)
 
 
 READERS = {
@@ -70,13 +70,13 @@ SUFFIXES = tuple(READERS)
 
 
 def read(
-    file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport, *, has_chats: bool = True
+    file: Path, wanted: Collection[str], how: Dialect, report: ReadingReport, *, has_chats: bool = True
 ) -> Iterator[Found]:
     """`wanted` has the keys of the fields by which a record or a header is known. Raises ConfigError."""
     reader = _read_parquet if is_parquet(file) else READERS.get(suffix_of(file), read_json)
     if reader is read_json:
         reader = partial(read_json, has_chats=has_chats)
-    yield from reader(file, wanted, how, account)
+    yield from reader(file, wanted, how, report)
 
 
 def holds_records(file: Path, head: str) -> bool:
@@ -121,7 +121,7 @@ def without_padding(value: Any, depth: int = 0) -> Any:
     return [without_padding(one, 1) for one in value] if isinstance(value, list) else value
 
 
-def _rows(file: Path, header: Header, rows: Iterator[Row], account: ReadingReport) -> Iterator[Found]:
+def _rows(file: Path, header: Header, rows: Iterator[Row], report: ReadingReport) -> Iterator[Found]:
     firsts = {one: at for at, one in reversed(list(enumerate(header.names)))}
     names = [one if one and firsts[one] == at else f"column {at + 1}" for at, one in enumerate(header.names)]
     lacking = 0
@@ -131,7 +131,7 @@ def _rows(file: Path, header: Header, rows: Iterator[Row], account: ReadingRepor
                 hint = "give `--set field=NAME` if that is its header, or else `--set header=0`"
                 raise unreadable(file, f"its only column begins with `{names[0][:40]}`", hint)
         elif line < header.line or row == header.names:
-            account.leave_out("row", "a title, or the header again", f"{file.name} line {line}")
+            report.leave_out("row", "a title, or the header again", f"{file.name} line {line}")
         elif "".join(row[len(names) :]).strip():
             why = f"line {line} has {len(row)} cells, but the header has {len(names)}"
             raise unreadable(file, why, "put quotes around cells that contain the separator")

@@ -73,9 +73,9 @@ def text_bytes(files: Iterable[Path]) -> int:
 class Losses:
     """The text that is left out of a folder. Each file is also named in the `account`."""
 
-    def __init__(self, source: Path, account: ReadingReport) -> None:
+    def __init__(self, source: Path, report: ReadingReport) -> None:
         self._source = source
-        self._account = account
+        self._account = report
         self._lost: list[tuple[int, ConfigError]] = []
 
     def name(self, file: Path) -> str:
@@ -128,7 +128,7 @@ def by_name(source: Path, files: list[Path]) -> Selection:
     return dict(zip(files, splits.splits_of_files(source, files), strict=True))
 
 
-def matching(source: Path, present: list[Path], patterns: str, account: ReadingReport) -> list[Path]:
+def matching(source: Path, present: list[Path], patterns: str, report: ReadingReport) -> list[Path]:
     """Return the files that the user has chosen. A pattern without a folder applies in all."""
     globs = [f"**/{one.strip()}" for one in patterns.replace("\\", "/").split(",") if one.strip()]
     chosen = []
@@ -137,11 +137,11 @@ def matching(source: Path, present: list[Path], patterns: str, account: ReadingR
         if file == source or any(path.full_match(one, case_sensitive=False) for one in globs):
             chosen.append(file)
         else:
-            account.leave_out("file", "not chosen; see `--set files`", file.name)
+            report.leave_out("file", "not chosen; see `--set files`", file.name)
     return chosen
 
 
-def texts(present: list[Path], losses: Losses, account: ReadingReport, *, is_earlier: bool) -> list[Path]:
+def texts(present: list[Path], losses: Losses, report: ReadingReport, *, is_earlier: bool) -> list[Path]:
     """Return the files that may hold text. `present` has the files in archives too."""
     chosen, beside = [], []
     for file in present:
@@ -151,12 +151,12 @@ def texts(present: list[Path], losses: Losses, account: ReadingReport, *, is_ear
             elif suffix_of(file) in (*CODE, *UNUSED, *LEFTOVERS) or LEFTOVER_NAMES.fullmatch(file.name):
                 beside.append(file)
             elif not (why := why_not_text(file)):
-                account.note("file", "recognised as text by its content", file.name)
+                report.note("file", "recognised as text by its content", file.name)
                 chosen.append(file)
             elif suffix_of(file) in DOCUMENTS and not is_earlier:
                 chosen.append(file)  # its reader says why not, and what to do
             else:
-                account.leave_out("file", why, losses.name(file))
+                report.leave_out("file", why, losses.name(file))
         except ConfigError as error:
             losses.add(file, error)
     reads_code = not is_earlier and _has_much_code(beside, chosen)
@@ -166,11 +166,11 @@ def texts(present: list[Path], losses: Losses, account: ReadingReport, *, is_ear
         elif not is_earlier and suffix_of(file) in (*CODE, *UNUSED):
             losses.add(file, ConfigError(f"{file} cannot be read: {_NOT_KNOWN}", "convert it to plain text"))
         else:
-            account.leave_out("file", _NOT_KNOWN, losses.name(file))
+            report.leave_out("file", _NOT_KNOWN, losses.name(file))
     return list(filter(set(chosen).__contains__, present))
 
 
-def of_repository(source: Path, present: list[Path], subset: str, account: ReadingReport) -> Selection:
+def of_repository(source: Path, present: list[Path], subset: str, report: ReadingReport) -> Selection:
     """Choose as on the hub, if the folder is a copy of a repository there."""
     card = {}
     if source / layout.CARD in present:
@@ -190,6 +190,6 @@ def of_repository(source: Path, present: list[Path], subset: str, account: Readi
     chosen: Selection = {}
     for split, paths in enumerate(choice.splits.values()):
         chosen |= {file: split for path in paths for file in stored.pop(path, ()) if suffix_of(file) in KNOWN}
-    account.note("file", str(choice), count=len(chosen))
-    account.leave_out("file", "not chosen; see `--set subset`", *stored, count=len(stored))
+    report.note("file", str(choice), count=len(chosen))
+    report.leave_out("file", "not chosen; see `--set subset`", *stored, count=len(stored))
     return chosen

@@ -42,9 +42,9 @@ def _whole(file: Path, stream: IO[str]) -> str:
     return text
 
 
-def _articles(file: Path, encoding: str, account: ReadingReport, *, unescapes: bool = True) -> Documents:
+def _articles(file: Path, encoding: str, report: ReadingReport, *, unescapes: bool = True) -> Documents:
     """Yield what stands between `<doc id="…">` and `</doc>`. WikiExtractor has no reader for it."""
-    with open_text(file, encoding, account) as stream:
+    with open_text(file, encoding, report) as stream:
         lines = iter(partial(stream.readline, limits.RECORD_CHARS_MAX + 1), "")
         run, first = io.StringIO(), 1
         for number, line in enumerate(chain(lines, ["</doc>"]), 1):
@@ -56,7 +56,7 @@ def _articles(file: Path, encoding: str, account: ReadingReport, *, unescapes: b
                 limits.check_record(file, run.tell() + run.write(line), f"the article in line {first}")
 
 
-def _crawl(file: Path, _encoding: str, account: ReadingReport) -> Documents:
+def _crawl(file: Path, _encoding: str, report: ReadingReport) -> Documents:
     from warcio.archiveiterator import WARCIterator
     from warcio.exceptions import ArchiveLoadFailed
 
@@ -72,9 +72,9 @@ def _crawl(file: Path, _encoding: str, account: ReadingReport) -> Documents:
                     if len(content) == record.length:
                         yield f"record {number}", content.decode("utf-8", MIXED).strip()
                     else:
-                        account.leave_out("record", "it is cut off", f"{file.name} record {number}")
+                        report.leave_out("record", "it is cut off", f"{file.name} record {number}")
                 elif record.rec_type != "warcinfo":
-                    account.leave_out("record", "no plain text", f"{file.name} record {number}")
+                    report.leave_out("record", "no plain text", f"{file.name} record {number}")
         except ArchiveLoadFailed:
             raise unreadable(file, "a WARC record in it is damaged", "download it again") from None
     if not has_text:
@@ -121,15 +121,15 @@ class _Page(HTMLParser):
             self._gap = " " * (data[-1].isspace() and not self._open["pre"])
 
 
-def _page(file: Path, encoding: str, account: ReadingReport) -> Documents:
-    with open_text(file, encoding, account) as stream:
+def _page(file: Path, encoding: str, report: ReadingReport) -> Documents:
+    with open_text(file, encoding, report) as stream:
         (page := _Page()).feed(_whole(file, stream))
     page.close()
     yield "", _without_licence(page.text.getvalue())
 
 
-def _book(file: Path, encoding: str, account: ReadingReport) -> Documents:
-    with open_text(file, encoding, account) as stream:
+def _book(file: Path, encoding: str, report: ReadingReport) -> Documents:
+    with open_text(file, encoding, report) as stream:
         lines = iter(partial(stream.readline, limits.RECORD_CHARS_MAX + 1), "")
         book, first, is_inside = io.StringIO(), 1, False
         for number, line in enumerate(chain(lines, ["*** END OF THE PROJECT GUTENBERG"]), 1):
@@ -153,10 +153,10 @@ def _without_licence(text: str) -> str:
     return (parts[2] if parts[1:2] == ["START"] else parts[0]).strip()
 
 
-def _subtitles(file: Path, encoding: str, account: ReadingReport) -> Documents:
+def _subtitles(file: Path, encoding: str, report: ReadingReport) -> Documents:
     import pysubs2
 
-    with open_text(file, encoding, account) as stream:
+    with open_text(file, encoding, report) as stream:
         try:
             found = pysubs2.SSAFile.from_string(_whole(file, stream))
         except (pysubs2.Pysubs2Error, ValueError, LookupError) as error:

@@ -85,7 +85,7 @@ def name_key(file: Path) -> str:
 
 
 @contextmanager
-def open_text(file: Path, encoding: str, account: ReadingReport) -> Iterator[IO[str]]:
+def open_text(file: Path, encoding: str, report: ReadingReport) -> Iterator[IO[str]]:
     """Open text, compressed or not, with any line endings. `encoding`, if given, is for all but Unicode.
 
     Raises:
@@ -93,7 +93,7 @@ def open_text(file: Path, encoding: str, account: ReadingReport) -> Iterator[IO[
     """
     try:
         with open_bytes(file) as stream:
-            found = unicode_of(file, stream) or _older_encoding(file, stream, encoding, account)
+            found = unicode_of(file, stream) or _older_encoding(file, stream, encoding, report)
             stream.seek(0)
             codec = ("utf-8-sig", MIXED) if found == MIXED else (found, "strict")
             with io.TextIOWrapper(stream, *codec) as text:
@@ -155,7 +155,7 @@ def unicode_of(file: Path, stream: IO[bytes]) -> str:
     return MIXED
 
 
-def _older_encoding(file: Path, stream: IO[bytes], given: str, account: ReadingReport) -> str:
+def _older_encoding(file: Path, stream: IO[bytes], given: str, report: ReadingReport) -> str:
     if given == MIXED:
         return MIXED
     if any(
@@ -167,7 +167,7 @@ def _older_encoding(file: Path, stream: IO[bytes], given: str, account: ReadingR
     sample = b" ".join(dict.fromkeys(islice(foreign_words(stream), 100)))
     text = sample.decode("utf-8", MIXED) if found == MIXED else sample.decode(found, "replace")
     what = f"read as {found}; if that is wrong, use `--set encoding=NAME`"
-    account.note("file", what, f"{file.name}: {listed(text.split()[:3])}")
+    report.note("file", what, f"{file.name}: {listed(text.split()[:3])}")
     return found
 
 

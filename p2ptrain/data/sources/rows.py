@@ -64,7 +64,7 @@ def _reader(lines: Iterable[str], separator: str, quotes: bool | None, *, strict
 
 
 def csv_rows(
-    file: Path, stream: IO[str], header: Header, how: Dialect, account: ReadingReport
+    file: Path, stream: IO[str], header: Header, how: Dialect, report: ReadingReport
 ) -> Iterator[Row]:
     """Yield all rows. A quote that is never properly closed is text, and does not swallow the lines after it.
 
@@ -102,7 +102,7 @@ def csv_rows(
             if not is_closed and (fits[0] or line < header.line):
                 if (reread := reread + len(taken)) > REREAD_LINES + 10 * (line + len(taken)):
                     raise unreadable(file, f"many quotes are never closed, as in line {line}", QUOTES_HINT)
-                account.note("row", "a quote that is never closed is read as text", f"line {line}")
+                report.note("row", "a quote that is never closed is read as text", f"line {line}")
                 again.extendleft(reversed(taken[1:]))
                 del taken[1:]
                 row = next(_reader(taken, separator, False))
@@ -196,7 +196,7 @@ def looks_like_data(header: Sequence[str], rows: Sequence[Sequence[str]]) -> boo
 
 
 def workbook_rows(
-    file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport
+    file: Path, wanted: Collection[str], how: Dialect, report: ReadingReport
 ) -> tuple[Header, Iterator[Row]]:
     """Read the one sheet that has the wanted columns. Raises ConfigError."""
     present, sheets = workbooks.open_sheets(
@@ -219,7 +219,7 @@ def workbook_rows(
     for name in (
         one for one in present if one != names[0] and (one not in sheets or sheets[one].cells.height)
     ):
-        account.leave_out("sheet", f"the table is on `{names[0]}`; `--set sheet=NAME` chooses", name)
+        report.leave_out("sheet", f"the table is on `{names[0]}`; `--set sheet=NAME` chooses", name)
     return headers[names[0]], rows(names[0])
 
 

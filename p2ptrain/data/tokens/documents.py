@@ -86,10 +86,10 @@ def divide(collection: Collection) -> Documents:
     """Move the held-out documents into files of their own, once. Raises ConfigError."""
     folder = collection.folder
     with FileLock(folder.parent / "lock"):
-        if (account := caches.unseal(folder / DIVIDED)) is None:
+        if (report := caches.unseal(folder / DIVIDED)) is None:
             try:
                 with full_disk.filling(folder):
-                    account = _write_and_seal(collection)
+                    report = _write_and_seal(collection)
             except full_disk.DiskFullError:
                 shutil.rmtree(folder, ignore_errors=True)  # the records are of no use undivided
                 raise
@@ -99,7 +99,7 @@ def divide(collection: Collection) -> Documents:
     remembering.remember(collection)
     digest = collection.contents.digest
     texts = {one: Text(folder / one, (folder / one).stat().st_size, digest) for one in splits.SPLITS}
-    return Documents(texts, msgspec.json.decode(account, type=ReadingReport))
+    return Documents(texts, msgspec.json.decode(report, type=ReadingReport))
 
 
 def _write_and_seal(collection: Collection) -> bytes:
@@ -107,14 +107,14 @@ def _write_and_seal(collection: Collection) -> bytes:
     folder = collection.folder
     for earlier in [*folder.glob("*.ends"), *folder.glob("*.tokens"), folder / remembering.DOUBT]:
         portable.discard(earlier)  # they are of a division that was damaged
-    account = msgspec.json.encode(_write_splits(collection))
+    report = msgspec.json.encode(_write_splits(collection))
     written = (folder / name for name in (*splits.SPLITS, "reading", remembering.DOUBT))
-    caches.seal(folder / DIVIDED, filter(Path.exists, written), account)
-    return account
+    caches.seal(folder / DIVIDED, filter(Path.exists, written), report)
+    return report
 
 
 def _write_splits(collection: Collection) -> ReadingReport:
-    account = ReadingReport()
+    report = ReadingReport()
     folder, size = collection.folder, collection.file.stat().st_size
     with collection.file.open("rb") as stream, doing("holding out text", size) as activity:
         is_copy = drawing.duplicates(collection)
@@ -123,12 +123,12 @@ def _write_splits(collection: Collection) -> ReadingReport:
         if earlier := remembering.as_before(collection, units):
             units = earlier.units
         ends, keys, given, _ = units.T
-        found = true = drawing.draw(collection, units, is_copy, repeated.distinct_bytes, account)
+        found = true = drawing.draw(collection, units, is_copy, repeated.distinct_bytes, report)
         if earlier:
             is_drawn = found != splits.LEFT_OUT
             found, true = settled(found.astype(np.int64), earlier.fixed, drawn_splits(given), keys)
             doubtful = units[is_drawn & (found == splits.LEFT_OUT), 3]
-            account.leave_out("passage", splits.DOUBTFUL, *collection.places(doubtful), count=len(doubtful))
+            report.leave_out("passage", splits.DOUBTFUL, *collection.places(doubtful), count=len(doubtful))
         if (found != true).any():
             tell_of_stand_ins(found, true)
             remembering.doubt(collection, CHANGED)
@@ -158,8 +158,8 @@ def _write_splits(collection: Collection) -> ReadingReport:
             write(splits.TRAIN)
             remembering.doubt(collection, COPIED)
         elif sieve.cut_bytes > drawing.HELD_SHARE * before:  # any text has a few sentences twice
-            account.leave_out("byte", drawing.HAS_THE_SAME, count=sieve.cut_bytes)
-    return account
+            report.leave_out("byte", drawing.HAS_THE_SAME, count=sieve.cut_bytes)
+    return report
 
 
 def _repeats(collection: Collection, stream: IO[bytes], is_copy: Any) -> repeats.Repeats:

@@ -86,10 +86,10 @@ def passages(stream: IO[bytes], size: int, step: int) -> Iterator[bytes]:
     yield ahead + stream.read(size - len(ahead))
 
 
-def draw(collection: Collection, rows: Any, is_copy: Any, distinct_bytes: int, account: ReadingReport) -> Any:
+def draw(collection: Collection, rows: Any, is_copy: Any, distinct_bytes: int, report: ReadingReport) -> Any:
     """Return each unit's split or `LEFT_OUT`. `is_copy` marks the `duplicates`."""
     ends, keys, given, records = rows.T
-    is_kept = _without_duplicates(collection, records, is_copy, account)
+    is_kept = _without_duplicates(collection, records, is_copy, report)
     sizes = np.diff(ends, prepend=0) * is_kept
     share = min(HELD_SHARE, HELD_BYTES_MAX / sizes.sum())
     found = np.where(is_kept, given, LEFT_OUT).astype(np.int8)
@@ -102,7 +102,7 @@ def draw(collection: Collection, rows: Any, is_copy: Any, distinct_bytes: int, a
     if collection.reader.is_earlier or not all(one in found for one in (TRAIN, VALIDATION, TEST)):
         found[is_kept] = splits.assign(keys[is_kept], given[is_kept], share)[0]
     leaked = np.unique(records[is_kept & (found == LEFT_OUT) & (given == TRAIN)])
-    account.leave_out("record", splits.LEAKED, *collection.places(leaked), count=len(leaked))
+    report.leave_out("record", splits.LEAKED, *collection.places(leaked), count=len(leaked))
     return found
 
 
@@ -133,11 +133,11 @@ def duplicates(collection: Collection) -> Any:
     return is_copy
 
 
-def _without_duplicates(collection: Collection, records: Any, is_copy: Any, account: ReadingReport) -> Any:
+def _without_duplicates(collection: Collection, records: Any, is_copy: Any, report: ReadingReport) -> Any:
     """Return which units stay, given the record of each."""
     is_kept = ~is_copy[records]
     if is_kept.sum() < len(splits.SPLITS):  # too few to divide without their copies
         return np.ones(len(records), np.bool_)
     copies = np.flatnonzero(is_copy)
-    account.leave_out("document", splits.DUPLICATE, *collection.places(copies), count=len(copies))
+    report.leave_out("document", splits.DUPLICATE, *collection.places(copies), count=len(copies))
     return is_kept

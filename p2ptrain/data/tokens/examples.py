@@ -333,9 +333,9 @@ def _tokenised(collection: Collection, encoder: ChatEncoder, file: Path) -> tupl
     mark = file.with_suffix(".index")
     with FileLock(collection.folder.parent / "lock"):
         if cached := caches.unseal(mark):
-            account, stored = msgspec.msgpack.decode(cached, type=tuple[ReadingReport, bytes])
-            return account, np.frombuffer(stored, np.int64).reshape(-1, 5)
-        account = ReadingReport()
+            report, stored = msgspec.msgpack.decode(cached, type=tuple[ReadingReport, bytes])
+            return report, np.frombuffer(stored, np.int64).reshape(-1, 5)
+        report = ReadingReport()
         index = array("q")
         start = 0
         sizes = np.diff(collection.index()[:, 0], prepend=0).tolist()
@@ -348,7 +348,7 @@ def _tokenised(collection: Collection, encoder: ChatEncoder, file: Path) -> tupl
                 activity.done = record
                 try:
                     for piece in _pieces(stream, size):
-                        tokens = stored_tokens(encoder, piece, partial(_note, account, place))
+                        tokens = stored_tokens(encoder, piece, partial(_note, report, place))
                         index.extend(
                             (
                                 start,
@@ -360,13 +360,13 @@ def _tokenised(collection: Collection, encoder: ChatEncoder, file: Path) -> tupl
                         )
                         start += out.write(tokens.tobytes()) // 4
                 except BadRecordError as error:
-                    account.leave_out("record", str(error), place)
-        caches.seal(mark, [file], msgspec.msgpack.encode((account, index.tobytes())))
-    return account, np.array(index, np.int64).reshape(-1, 5)
+                    report.leave_out("record", str(error), place)
+        caches.seal(mark, [file], msgspec.msgpack.encode((report, index.tobytes())))
+    return report, np.array(index, np.int64).reshape(-1, 5)
 
 
-def _note(account: ReadingReport, place: str, what: str) -> None:
-    account.note("record", what, place)
+def _note(report: ReadingReport, place: str, what: str) -> None:
+    report.note("record", what, place)
 
 
 def _pieces(stream: IO[bytes], size: int) -> Iterator[bytes]:

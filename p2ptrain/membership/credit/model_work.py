@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.membership.credit.records import FIGURE_MAX, TOTAL, Period, rank, week_name, week_of
-from p2ptrain.membership.credit.table import CreditRow, CreditTable, Figures
+from p2ptrain.membership.credit.table import CreditRow, CreditTable, CreditTotals
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import Natural, PeerName
 from p2ptrain.protocol.types import PeerId, peer_from_text
@@ -59,7 +59,7 @@ class ModelWork(Struct, array_like=True):
     def row_with(self, row: CreditRow, example_tokens: int) -> CreditRow:
         peers = dict.fromkeys(map(peer_from_text, (row.id, row.peer)))
 
-        def figures(own: Figures, period: int) -> Figures:
+        def figures(own: CreditTotals, period: int) -> CreditTotals:
             counted = sum(self.examples.get(period, {}).get(peer, 0) for peer in peers)
             # A snapshot counts for its sender, which may have had it from others.
             examples = max(own.checked, min(counted, row.total.examples))
@@ -67,6 +67,6 @@ class ModelWork(Struct, array_like=True):
 
         weeks = dict(row.weeks)
         for period in filter(None, self.examples):
-            if (found := figures(weeks.get(week_name(period), Figures()), period)).in_model:
+            if (found := figures(weeks.get(week_name(period), CreditTotals()), period)).in_model:
                 weeks[week_name(period)] = found
         return replace(row, total=figures(row.total, TOTAL), weeks=weeks)

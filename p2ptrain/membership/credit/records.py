@@ -14,7 +14,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain.membership.credit.table import CARDS, CreditRow, CreditTable, Figures
+from p2ptrain.membership.credit.table import CARDS, CreditRow, CreditTable, CreditTotals
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.messages import Natural, PeerName, decode
@@ -253,11 +253,11 @@ def row_of(proven: ProvenRecord, *, confirmed: bool, example_tokens: int = 0) ->
     furthest = largest(*(one.get(TOTAL, NOTHING) for one in signed))
     claimed_s = furthest.training_ms // 1000 if furthest.allowed_ms else 0
 
-    def figures(period: int, training_s_max: int, checked_max: int) -> Figures:
+    def figures(period: int, training_s_max: int, checked_max: int) -> CreditTotals:
         tallies = (one.get(period, NOTHING) for one in signed)
         tally = confirmed_by(signed, period) if confirmed else largest(*tallies)
         checked = min(tally.checked, checked_max)
-        return Figures(
+        return CreditTotals(
             examples=record.trained.get(period, 0),
             online_s=tally.online_ms // 1000,
             served_bytes=min(tally.served_bytes, record.sent.get(period, 0)),

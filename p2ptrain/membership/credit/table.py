@@ -9,7 +9,7 @@ CARDS = ("none", "cpu", "apple", "gpu", "gpu-small", "gpu-medium", "gpu-large")
 """GPU classes. `none` does not train, and `gpu` is a GPU whose memory is unknown."""
 
 
-class Figures(Struct, frozen=True, gc=False):
+class CreditTotals(Struct, frozen=True, gc=False):
     """Work in the model, checked work and the two times are credit. The rest affects no rank.
 
     examples: trained on, by the member's own count.
@@ -49,8 +49,8 @@ class CreditRow(Struct, frozen=True, gc=False):
     peer: str
     name: str
     card: str
-    total: Figures = Figures()
-    weeks: dict[str, Figures] = {}
+    total: CreditTotals = CreditTotals()
+    weeks: dict[str, CreditTotals] = {}
     confirmed: bool = False
     unconfirmed_s: int = 0
 

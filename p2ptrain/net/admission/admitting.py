@@ -149,7 +149,7 @@ class Admitted(Struct, frozen=True):
         return bool(self.invite) and not self.public
 
 
-class AdmissionBook(Struct, frozen=True):
+class AdmissionRegistry(Struct, frozen=True):
     """The members an issuer has admitted, keyed by peer text, and the invites it no longer accepts.
 
     `forgotten` counts, for each invite, the members that were dropped to make room.
@@ -179,7 +179,7 @@ class AdmissionBook(Struct, frozen=True):
     def _own_uses(self) -> Counter[bytes]:
         return Counter(self.forgotten) + Counter(entry.invite for entry in self.members.values())
 
-    def with_room(self, now: float) -> AdmissionBook:
+    def with_room(self, now: float) -> AdmissionRegistry:
         """Return the book without its oldest public entries and, if it is full, without expired members."""
         public = [name for name, entry in self.members.items() if entry.public]
         gone = public[: 1 - PUBLIC_ENTRIES_MAX]
@@ -199,10 +199,10 @@ def _newest(counts: dict[bytes, int]) -> dict[bytes, int]:
     return dict(list(counts.items())[-COUNTS_MAX:])
 
 
-def decode_book(data: bytes) -> AdmissionBook:
+def decode_book(data: bytes) -> AdmissionRegistry:
     """Decode an admission book. Raises ConfigError if it is damaged."""
     try:
-        return msgspec.msgpack.decode(data, type=AdmissionBook)
+        return msgspec.msgpack.decode(data, type=AdmissionRegistry)
     except msgspec.DecodeError, UnicodeDecodeError:
         raise ConfigError("the list of admitted peers is damaged", "restore it from a backup") from None
 
@@ -259,8 +259,8 @@ class Admission:
     def __init__(
         self,
         issuer: Issuer,
-        book: AdmissionBook,
-        save: Callable[[AdmissionBook], None],
+        book: AdmissionRegistry,
+        save: Callable[[AdmissionRegistry], None],
         refused: Callable[[PeerId], bool],
         clock: Clock = wall_clock,
         withdrawn: Callable[[bytes], bool] = lambda _: False,

@@ -31,7 +31,7 @@ _IssuerAndInvite = Annotated[bytes, Meta(min_length=64, max_length=64)]
 
 
 class Counts(Struct, frozen=True, array_like=True):
-    """What each issuer has admitted, as in `AdmissionBook.elsewhere`, and the sender's open joins."""
+    """What each issuer has admitted, as in `AdmissionRegistry.elsewhere`, and the sender's open joins."""
 
     admitted: Annotated[dict[_IssuerAndInvite, Natural], Meta(max_length=COUNTS_MAX)]
     open: Annotated[dict[Key, Natural], Meta(max_length=COUNTS_MAX)]

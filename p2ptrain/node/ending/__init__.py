@@ -9,12 +9,12 @@
     recorded.py  a head or an adapter from summaries: what `strategies/summaries/` has recorded
 
     settling.py  the way from the strategy's end to `finished`, for best.py and common.py
-    company.py   who chooses, who is waited for, and whose result may be taken
+    participants.py   who chooses, who is waited for, and whose result may be taken
     rivals.py    which other result a settled member must look at
     weight_evaluator.py    downloads and evaluates the candidates
     record.py    follows the best weights during the run
     lengthening.py  keeps a finished result when the goal changes
-    verdicts.py  scores the partners' best weights during the run
+    peer_evaluator.py  scores the partners' best weights during the run
 
 One member, the *chooser*, picks the result from the members' *candidates*, and the others take it. All that
 they say is the field `end` of their reports. A member goes through these states:

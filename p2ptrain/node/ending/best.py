@@ -6,10 +6,10 @@ Any member's validation data can judge for all, so the chooser asks for no verdi
 from msgspec.structs import replace
 
 from p2ptrain.coordination.claims import TOLERANCE, claim_limit
+from p2ptrain.coordination.comparison import Metrics, is_better, is_spoilt
 from p2ptrain.coordination.decline import CLEARLY, is_clearly_worse, is_ruined, raised
-from p2ptrain.coordination.figures import Figure, is_better, is_spoilt
 from p2ptrain.coordination.result import Best
-from p2ptrain.node.ending.company import stands_on_history
+from p2ptrain.node.ending.participants import stands_on_history
 from p2ptrain.node.ending.record import falls_short
 from p2ptrain.node.ending.rivals import Rival
 from p2ptrain.node.ending.settling import Choice, SettlingEnding, Step
@@ -44,7 +44,7 @@ class BestEnding(SettlingEnding):
 
     @property
     def _beside(self) -> Ref | None:
-        return self._own.ref if self._evaluator.figures[self._own.ref] != UNUSABLE else None
+        return self._own.ref if self._evaluator.peer_metrics[self._own.ref] != UNUSABLE else None
 
     # -- its own weights -------------------------------------------------------------------------------
 
@@ -59,11 +59,11 @@ class BestEnding(SettlingEnding):
         ):
             if effects := scales.evaluate(self._last_ref):
                 return effects
-            loss = scales.figures[self._last_ref].loss
+            loss = scales.peer_metrics[self._last_ref].loss
         if best is None or loss is None or not self._is_doubtful(loss, best):
             self._nominated = [self._last]
             return None
-        last = scales.figures[self._last_ref]
+        last = scales.peer_metrics[self._last_ref]
         if effects := scales.evaluate(best.offer.blob, self._last_ref if last != UNUSABLE else None):
             return effects
         self._nominated = [self._better_of(best)]
@@ -75,7 +75,7 @@ class BestEnding(SettlingEnding):
         The last weights of a history have the work of all, and a member's best may have much less of it.
         """
         manifest = self._ctx.manifest
-        if falls_short(self._ctx, Figure(loss)):
+        if falls_short(self._ctx, Metrics(loss)):
             return True
         if manifest.has_history and manifest.tokens and manifest.has_comparable_losses:
             return not loss <= raised(best.offer.loss, CLEARLY)
@@ -83,7 +83,7 @@ class BestEnding(SettlingEnding):
 
     def _better_of(self, best: Best) -> Choice:
         scales, blob = self._evaluator, best.offer.blob
-        last, found = scales.figures[self._last_ref], scales.figures[blob]
+        last, found = scales.peer_metrics[self._last_ref], scales.peer_metrics[blob]
         is_clear = found != UNUSABLE and is_better(
             found, last, scales.differences[blob], is_text=self._is_text
         )
@@ -103,7 +103,7 @@ class BestEnding(SettlingEnding):
             if (effects := self._weigh(rival)) is not None:
                 return effects
             assert rival.candidate is not None
-            loss = self._evaluator.figures[rival.ref].loss
+            loss = self._evaluator.peer_metrics[rival.ref].loss
             error = self._evaluator.errors.get(rival.ref, 0.0)
             is_true = loss <= claim_limit(rival.candidate.offer.loss, TOLERANCE, error)
             if is_true and self._beats_own(loss):
@@ -113,7 +113,7 @@ class BestEnding(SettlingEnding):
     def _lower_claims(self) -> list[Choice]:
         claims: dict[Ref, Choice] = {
             one.offer.blob: Choice(one.offer.blob, one, clean(end.reason, REASON_CHARS_MAX), peer)
-            for peer, end in self._company.judges.items()
+            for peer, end in self._participants.judges.items()
             for one in end.candidates[:1]
             if self._beats_own(one.offer.loss) and not stands_on_history(self._ctx, peer)
         }
@@ -122,27 +122,27 @@ class BestEnding(SettlingEnding):
 
     def _beats_own(self, loss: float) -> bool:
         """After an early stop, each has its best weights of another moment, and the lowest loss wins."""
-        own = self._evaluator.figures[self._own.ref]
+        own = self._evaluator.peer_metrics[self._own.ref]
         share = 0.0 if self._has_stopped or falls_short(self._ctx, own) else RIVAL_SHARE
         return loss < own.loss if own == UNUSABLE else loss < own.loss - share * abs(own.loss)
 
     # -- the others ------------------------------------------------------------------------------------
 
     def _may_take(self, author: PeerId) -> bool:
-        result = self._company.ended[author].result
+        result = self._participants.ended[author].result
         is_same = result is not None and result.offer.blob == self._last_ref
         return is_same or not stands_on_history(self._ctx, author)
 
     def _accepts(self, choice: Choice) -> bool:
         """Refuse weights that are clearly worse than this member's. A trusted chooser has seen those."""
         ctx, scales = self._ctx, self._evaluator
-        own, found = scales.figures[self._own.ref], scales.figures[choice.ref]
+        own, found = scales.peer_metrics[self._own.ref], scales.peer_metrics[choice.ref]
         if choice.ref == self._last_ref or own == UNUSABLE:
             return True
         target = ctx.manifest.target_loss
         if target is not None and own.loss <= claim_limit(target, TOLERANCE, 0.0) < found.loss:
             return False
-        if choice.author in self._company.named and choice.author in ctx.board.brief.trusted:
+        if choice.author in self._participants.named and choice.author in ctx.shared_state.brief.trusted:
             return not is_spoilt(found, own, is_text=self._is_text)
         return not is_better(own, found, scales.differences[choice.ref], is_text=self._is_text)
 
@@ -156,10 +156,14 @@ class BestEnding(SettlingEnding):
             return not is_better(own, found, error, is_text=self._is_text)
         return found.loss < own.loss - RIVAL_SHARE * abs(own.loss)
 
-    def _compared(self, choice: Choice, rival: Rival) -> tuple[Figure, Figure, float]:
+    def _compared(self, choice: Choice, rival: Rival) -> tuple[Metrics, Metrics, float]:
         """Return the figures of the settled result and of a rival, and the error of their difference."""
-        figures = self._evaluator.figures
-        return figures[self._result_ref], figures[choice.ref], self._evaluator.differences[choice.ref]
+        peer_metrics = self._evaluator.peer_metrics
+        return (
+            peer_metrics[self._result_ref],
+            peer_metrics[choice.ref],
+            self._evaluator.differences[choice.ref],
+        )
 
 
 def _claimed_loss(choice: Choice) -> tuple[float, str]:

@@ -5,8 +5,8 @@ The trainer keeps the best that it has evaluated in the slot `CHOSEN`.
 
 import math
 
+from p2ptrain.coordination.comparison import Metrics
 from p2ptrain.coordination.decline import is_clearly_worse
-from p2ptrain.coordination.figures import Figure
 from p2ptrain.node.ending.best import BestEnding
 from p2ptrain.node.ending.last import work_in
 from p2ptrain.node.ending.rivals import Rival
@@ -27,8 +27,8 @@ class MetricEnding(BestEnding):
         self._chosen: Piece | None = None
 
     def _merit(self, ref: Ref) -> float:
-        figure, metrics = self._evaluator.figures[ref], self._evaluator.metrics.get(ref, {})
-        return merit(self._ctx.manifest.best_by, figure.loss, figure.accuracy, metrics)
+        usual, own = self._evaluator.peer_metrics[ref], self._evaluator.metrics.get(ref, {})
+        return merit(self._ctx.manifest.best_by, usual.loss, usual.accuracy, own)
 
     def _nominate(self) -> Step:
         evaluator = self._evaluator
@@ -43,7 +43,7 @@ class MetricEnding(BestEnding):
         if chosen is None or self._merit(chosen.blob) <= self._merit(self._last_ref):
             self._nominated = [self._last]
             return None
-        offer = Offer(chosen.blob, chosen.size_bytes, evaluator.figures[chosen.blob].loss)
+        offer = Offer(chosen.blob, chosen.size_bytes, evaluator.peer_metrics[chosen.blob].loss)
         candidate = Candidate(offer, False, work_in(self._ctx, self._run.step))
         self._nominated = [Choice(chosen.blob, candidate, self._finish.reason, self._ctx.me)]
         return None
@@ -65,11 +65,14 @@ class MetricEnding(BestEnding):
 
     def _accepts(self, choice: Choice) -> bool:
         """A trusted chooser has seen this member's weights. Another's must not be clearly worse."""
-        if self._evaluator.figures[self._own.ref] == UNUSABLE:
+        if self._evaluator.peer_metrics[self._own.ref] == UNUSABLE:
             return True
-        if choice.author in self._company.named and choice.author in self._ctx.board.brief.trusted:
+        if (
+            choice.author in self._participants.named
+            and choice.author in self._ctx.shared_state.brief.trusted
+        ):
             return True
         return not is_clearly_worse(-self._merit(choice.ref), -self._merit(self._own.ref))
 
-    def _compared(self, choice: Choice, rival: Rival) -> tuple[Figure, Figure, float]:
-        return Figure(-self._merit(self._result_ref)), Figure(-self._merit(choice.ref)), math.nan
+    def _compared(self, choice: Choice, rival: Rival) -> tuple[Metrics, Metrics, float]:
+        return Metrics(-self._merit(self._result_ref)), Metrics(-self._merit(choice.ref)), math.nan

@@ -12,17 +12,17 @@ import math
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination import figures as coordination_figures
+from p2ptrain.coordination import comparison
 from p2ptrain.coordination.bookkeeping import copy_to
+from p2ptrain.coordination.comparison import Metrics, PeerMetrics
 from p2ptrain.coordination.different_data.scores import Overall
-from p2ptrain.coordination.figures import Figure, Figures
 from p2ptrain.coordination.finalisation import SOUP_SLOTS
 from p2ptrain.node.ending.best import BestEnding, risen
-from p2ptrain.node.ending.company import name_of, stands_on_history
 from p2ptrain.node.ending.contract import Parts
+from p2ptrain.node.ending.participants import name_of, stands_on_history
+from p2ptrain.node.ending.peer_evaluator import PeerEvaluator
 from p2ptrain.node.ending.rivals import Rival
 from p2ptrain.node.ending.settling import ADOPT_TAG, Choice, Step, piece_of
-from p2ptrain.node.ending.verdicts import Verdicts
 from p2ptrain.node.ending.weight_evaluator import UNUSABLE
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Finish
 from p2ptrain.protocol.inputs import TrainerReady
@@ -33,10 +33,10 @@ from p2ptrain.protocol.messages import (
     End,
     Judgement,
     Offer,
+    PeerEvaluation,
     Piece,
     Report,
-    Verdict,
-    verdict_name,
+    weights_name,
 )
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds, is_blob
 
@@ -47,14 +47,14 @@ MEAN = SOUP_SLOTS[0]
 BESTS_MAX = 2
 """Members' best weights on which verdicts are asked."""
 
-HOPELESS = Figure(1e9, 0.0)
+HOPELESS = Metrics(1e9, 0.0)
 """A verdict must be finite, and that on unusable weights must lose."""
 
 
 class CommonEnding(BestEnding):
     def __init__(self, parts: Parts) -> None:
         super().__init__(parts)
-        self._verdicts = Verdicts(parts)
+        self._peer_evaluator = PeerEvaluator(parts)
 
     def _clear(self, finish: Finish) -> None:
         super()._clear(finish)
@@ -71,40 +71,40 @@ class CommonEnding(BestEnding):
 
     def begin(self, ready: TrainerReady) -> None:
         super().begin(ready)
-        self._count_verdicts()
+        self._count_evaluations()
 
     def on_trainer_lost(self) -> None:
         super().on_trainer_lost()
-        self._verdicts.cancel()
+        self._peer_evaluator.cancel()
 
     def on_report(self, report: Report) -> None:
         super().on_report(report)
-        self._count_verdicts()
+        self._count_evaluations()
 
     def on_wanted(self, blob: BlobId) -> None:
-        self._verdicts.leave_to_strategy(blob)
+        self._peer_evaluator.leave_to_strategy(blob)
 
     def on_members_changed(self) -> None:
         super().on_members_changed()
-        self._count_verdicts()
+        self._count_evaluations()
 
     def on_news(self) -> list[Effect]:
-        return [*super().on_news(), *self._verdicts.go_on()]
+        return [*super().on_news(), *self._peer_evaluator.go_on()]
 
-    def _count_verdicts(self) -> None:
+    def _count_evaluations(self) -> None:
         """Collect what the members that are believed have measured for the best weights."""
         ctx = self._ctx
         best = ctx.result.best
         if best is None or not self._result_is_best:
             return
-        name = verdict_name(best.offer.blob)
-        verdicts: Figures = {}
+        name = weights_name(best.offer.blob)
+        verdicts: PeerMetrics = {}
         for peer in ctx.scores.others:
             given = (one for one in ctx.scores.saved.table[peer].verdicts if one.weights == name)
-            found = next((Figure(one.loss, one.accuracy) for one in given), best.verdicts.get(peer))
+            found = next((Metrics(one.loss, one.accuracy) for one in given), best.verdicts.get(peer))
             if found is not None:
                 verdicts[peer] = found
-        overall = ctx.scores.overall_of(verdicts | {ctx.me: best.figure})
+        overall = ctx.scores.overall_of(verdicts | {ctx.me: best.metrics})
         if (verdicts, overall) == (best.verdicts, best.overall):
             return
         estimates = best.estimates
@@ -119,10 +119,13 @@ class CommonEnding(BestEnding):
         report = super().complete(report)
         if report.score is None:
             return report
-        verdicts = self._verdicts.given
+        verdicts = self._peer_evaluator.given
         result = self._ctx.result
         if (best := result.best) and self._result_is_best:  # others may have these weights too
-            verdicts = (Verdict(verdict_name(best.offer.blob), best.offer.loss, best.accuracy), *verdicts)
+            verdicts = (
+                PeerEvaluation(weights_name(best.offer.blob), best.offer.loss, best.accuracy),
+                *verdicts,
+            )
         offer = self._ctx.held(result.offer) if result.is_final else report.offer
         return replace(report, offer=offer, score=replace(report.score, verdicts=verdicts))
 
@@ -132,9 +135,9 @@ class CommonEnding(BestEnding):
             return None
         if end.result is not None:  # a rival's holders have only an estimate for this member
             return replace(end, verdicts=tuple(_verdict(*one) for one in self._rivals.measured))
-        measured = [(BlobId(ref), one) for ref, one in self._evaluator.figures.items() if is_blob(ref)]
-        verdicts = [_verdict(blob, figure) for blob, figure in measured[-JUDGES_MAX:]]
-        asks = self._asks if self._company.chooser == self._ctx.me else []
+        measured = [(BlobId(ref), one) for ref, one in self._evaluator.peer_metrics.items() if is_blob(ref)]
+        verdicts = [_verdict(blob, metrics) for blob, metrics in measured[-JUDGES_MAX:]]
+        asks = self._asks if self._participants.chooser == self._ctx.me else []
         return replace(end, asks=tuple(asks), verdicts=tuple(verdicts))
 
     # -- its own weights -------------------------------------------------------------------------------
@@ -151,7 +154,7 @@ class CommonEnding(BestEnding):
             return super()._nominate()
         self._nominated = [self._last]
         if (best := ctx.result.best) and ctx.holds(best.offer.blob):
-            exact = best.verdicts | {ctx.me: best.figure}
+            exact = best.verdicts | {ctx.me: best.metrics}
             is_last = best.offer.blob == self._last_ref
             candidate = Candidate(best.offer, is_last, best.work, _judgements(exact, best.estimates))
             self._nominated.append(Choice(best.offer.blob, candidate, self._finish.reason, ctx.me))
@@ -159,35 +162,35 @@ class CommonEnding(BestEnding):
 
     # -- the figures -----------------------------------------------------------------------------------
 
-    def _told(self, candidate: Candidate | None, *, only_exact: bool = False) -> Figures:
+    def _told(self, candidate: Candidate | None, *, only_exact: bool = False) -> PeerMetrics:
         """Return the figures that come with a candidate, of the members that are believed here."""
         peers = {name_of(peer): peer for peer in self._ctx.scores.saved.table}
         return {
-            peers[one.member]: Figure(one.loss, one.accuracy)
+            peers[one.member]: Metrics(one.loss, one.accuracy)
             for one in (candidate.judgements if candidate else ())
             if one.member in peers and (one.is_exact or not only_exact)
         }
 
-    def _verdicts_on(self, choice: Choice) -> Figures:
+    def _verdicts_on(self, choice: Choice) -> PeerMetrics:
         """Return what this member and the judges have measured for these very weights."""
-        name = verdict_name(BlobId(choice.ref))
+        name = weights_name(BlobId(choice.ref))
         found = {
-            peer: Figure(one.loss, one.accuracy)
-            for peer, end in self._company.judges.items()
+            peer: Metrics(one.loss, one.accuracy)
+            for peer, end in self._participants.judges.items()
             for one in end.verdicts
             if one.weights == name
         }
-        own = self._evaluator.figures[choice.ref]
+        own = self._evaluator.peer_metrics[choice.ref]
         return found | {self._ctx.me: HOPELESS if own == UNUSABLE else own}
 
-    def _mean_of(self, figures: Figures) -> Figure:
-        return coordination_figures.mean(figures, self._ctx.scores.weights())
+    def _mean_of(self, peer_metrics: PeerMetrics) -> Metrics:
+        return comparison.mean(peer_metrics, self._ctx.scores.weights())
 
     def _offered(self) -> list[Choice]:
         """Return the candidates of this member, and then those of the judges."""
         others = [
             Choice(one.offer.blob, one, self._finish.reason, peer)
-            for peer, end in self._company.judges.items()
+            for peer, end in self._participants.judges.items()
             for one in end.candidates
         ]
         return [*(one for one in self._nominated if one.candidate), *others]
@@ -198,7 +201,7 @@ class CommonEnding(BestEnding):
         for one in self._offered():
             if one.is_last:
                 found.setdefault(one.author, one)
-        return sorted(found.values(), key=lambda one: self._company.place_of(one.author))
+        return sorted(found.values(), key=lambda one: self._participants.place_of(one.author))
 
     def _deputy(self, chooser: PeerId) -> Choice | None:
         """Return the last weights of the member after the chooser. They keep a lying chooser in check."""
@@ -209,7 +212,7 @@ class CommonEnding(BestEnding):
 
         Weights that an absent member has scored may well be, for those who are here.
         """
-        present = [self._ctx.me, *self._company.ended]
+        present = [self._ctx.me, *self._participants.ended]
         if deputy is None or any(peer not in present for peer in self._told(choice.candidate)):
             return False
         return 2 * len(self._objectors(choice, deputy)) > len(present)
@@ -218,15 +221,13 @@ class CommonEnding(BestEnding):
         found, other = self._verdicts_on(choice), self._verdicts_on(deputy)
         both = (peer for peer in found if peer in other)
         return [
-            peer
-            for peer in both
-            if coordination_figures.has_declined(found[peer], other[peer], is_text=self._is_text)
+            peer for peer in both if comparison.has_declined(found[peer], other[peer], is_text=self._is_text)
         ]
 
     # -- the chooser -----------------------------------------------------------------------------------
 
     def _choose(self) -> list[Effect]:
-        if not (self._result_is_best or self._company.judges):
+        if not (self._result_is_best or self._participants.judges):
             return self._settle(self._own)
         if (effects := self._average()) is not None:
             return effects
@@ -240,8 +241,8 @@ class CommonEnding(BestEnding):
             return effects
         best = self._lowest([one for one in bests if last is None or self._beats(one, last)], deputy)
         if best is not None:
-            return self._settle(self._with_verdicts(best._replace(reason=self._why(best, last))))
-        return self._settle(self._with_verdicts(last) if last else self._last)
+            return self._settle(self._with_evaluations(best._replace(reason=self._why(best, last))))
+        return self._settle(self._with_evaluations(last) if last else self._last)
 
     def _as_choice(self, piece: Piece) -> Choice:
         work = max((one.candidate.work for one in self._nominated if one.candidate), default=0)
@@ -259,7 +260,7 @@ class CommonEnding(BestEnding):
             piece = piece_of(one.candidate)
             if ctx.holds(piece.blob):
                 effects.append(self._add_to_mean(one))
-            elif not scales.is_lost(piece) and self._company.may_wait("the mean"):
+            elif not scales.is_lost(piece) and self._participants.may_wait("the mean"):
                 return [*effects, *scales.download(piece, [one.author])]
 
         def then(piece: Piece | None) -> None:
@@ -279,16 +280,16 @@ class CommonEnding(BestEnding):
         for one in choices:
             if (effects := self._weigh(one)) is not None:
                 return effects
-        usable = [one for one in choices if self._evaluator.figures[one.ref] != UNUSABLE]
+        usable = [one for one in choices if self._evaluator.peer_metrics[one.ref] != UNUSABLE]
         asked = [piece_of(one.candidate) for one in usable if one.candidate]
         self._asks = list(dict.fromkeys([*self._asks, *asked]))[-ASKS_MAX:]
         self._blobs.use(one.ref for one in usable)
-        is_complete = all(len(self._verdicts_on(one)) > len(self._company.judges) for one in usable)
-        return None if is_complete or not self._company.may_wait(("verdicts", len(choices))) else []
+        is_complete = all(len(self._verdicts_on(one)) > len(self._participants.judges) for one in usable)
+        return None if is_complete or not self._participants.may_wait(("verdicts", len(choices))) else []
 
-    def _known(self, choice: Choice) -> Figures:
+    def _known(self, choice: Choice) -> PeerMetrics:
         """Return the verdicts on some weights, and the last figures of the members that give none."""
-        told: Figures = {}
+        told: PeerMetrics = {}
         for one in self._offered():
             if one.ref == choice.ref:
                 told = self._told(one.candidate) | told
@@ -296,13 +297,13 @@ class CommonEnding(BestEnding):
 
     def _lowest(self, choices: list[Choice], deputy: Choice | None) -> Choice | None:
         """Return the weights with the lowest overall loss. A missing figure counts against them."""
-        usable = [one for one in choices if self._evaluator.figures[one.ref] != UNUSABLE]
+        usable = [one for one in choices if self._evaluator.peer_metrics[one.ref] != UNUSABLE]
         usable = [one for one in usable if not self._is_vetoed(one, deputy)]
         known = {one.ref: self._known(one) for one in usable}
-        everybody = {peer: one for figures in known.values() for peer, one in figures.items()}
+        everybody = {peer: one for peer_metrics in known.values() for peer, one in peer_metrics.items()}
         return min(
             usable,
-            key=lambda one: self._mean_of(coordination_figures.filled(known[one.ref], everybody)).loss,
+            key=lambda one: self._mean_of(comparison.filled(known[one.ref], everybody)).loss,
             default=None,
         )
 
@@ -331,10 +332,10 @@ class CommonEnding(BestEnding):
             return f"{best.reason}; {HELD_BACK}"
         return risen("the overall loss", self._mean_of(kept).loss, self._mean_of(found).loss)
 
-    def _with_verdicts(self, choice: Choice) -> Choice:
+    def _with_evaluations(self, choice: Choice) -> Choice:
         """Add all that is known of the chosen weights, so that every member shows the same score."""
         assert choice.candidate is not None
-        exact: Figures = {}
+        exact: PeerMetrics = {}
         for one in self._offered():
             if one.ref == choice.ref:
                 exact |= self._told(one.candidate, only_exact=True)
@@ -346,11 +347,11 @@ class CommonEnding(BestEnding):
     # -- the others ------------------------------------------------------------------------------------
 
     def _assist(self) -> list[Effect]:
-        chooser = self._company.chooser
-        end = self._company.ended.get(chooser)
+        chooser = self._participants.chooser
+        end = self._participants.ended.get(chooser)
         for piece in end.asks if end else ():
-            if piece.blob not in self._evaluator.figures:
-                return self._evaluator.weigh(piece, self._company.sources(piece.blob, chooser)) or []
+            if piece.blob not in self._evaluator.peer_metrics:
+                return self._evaluator.weigh(piece, self._participants.sources(piece.blob, chooser)) or []
         return []
 
     def _may_take(self, author: PeerId) -> bool:
@@ -358,25 +359,31 @@ class CommonEnding(BestEnding):
         ctx = self._ctx
         if ctx.manifest.has_history and not (self._has_stopped or stands_on_history(ctx, author)):
             return True
-        result = self._company.ended[author].result
+        result = self._participants.ended[author].result
         return result is not None and self._could_be_own(result)
 
     def _could_be_own(self, result: Candidate) -> bool:
         names = [one.member for one in result.judgements]
         return name_of(self._ctx.me) in names or len(names) == JUDGES_MAX
 
-    def _compared(self, choice: Choice, rival: Rival) -> tuple[Figure, Figure, float]:
+    def _compared(self, choice: Choice, rival: Rival) -> tuple[Metrics, Metrics, float]:
         """Compare overall. A member whose figure only one result has counts against the other."""
-        ctx, figures = self._ctx, self._evaluator.figures
+        ctx, peer_metrics = self._ctx, self._evaluator.peer_metrics
         assert ctx.result.settled is not None
-        own = self._told(ctx.result.settled.candidate) | rival.verdicts | {ctx.me: figures[self._result_ref]}
-        found = self._told(choice.candidate) | {ctx.me: figures[choice.ref]}
-        fill = coordination_figures.filled
+        own = (
+            self._told(ctx.result.settled.candidate)
+            | rival.verdicts
+            | {ctx.me: peer_metrics[self._result_ref]}
+        )
+        found = self._told(choice.candidate) | {ctx.me: peer_metrics[choice.ref]}
+        fill = comparison.filled
         return self._mean_of(fill(own, found)), self._mean_of(fill(found, own)), math.nan
 
     def _check_against(self, choice: Choice) -> Choice | None:
         """Return the deputy's weights, if enough members could outvote an untrusted chooser."""
-        is_checked = len(self._company.judges) > 1 and choice.author not in self._ctx.board.brief.trusted
+        is_checked = (
+            len(self._participants.judges) > 1 and choice.author not in self._ctx.shared_state.brief.trusted
+        )
         return self._deputy(choice.author) if is_checked else None
 
     def _check(self, choice: Choice) -> Step:
@@ -385,8 +392,10 @@ class CommonEnding(BestEnding):
         if (effects := self._weigh(deputy)) is not None:
             return effects
         judges = self._verdicts_on(choice).keys() & self._verdicts_on(deputy).keys()
-        is_open = self._ctx.me in self._objectors(choice, deputy) and len(judges) <= len(self._company.judges)
-        return [] if is_open and self._company.may_wait(("objections", choice.ref)) else None
+        is_open = self._ctx.me in self._objectors(choice, deputy) and len(judges) <= len(
+            self._participants.judges
+        )
+        return [] if is_open and self._participants.may_wait(("objections", choice.ref)) else None
 
     def _accepts(self, choice: Choice) -> bool:
         return not self._is_vetoed(choice, self._check_against(choice))
@@ -401,10 +410,10 @@ class CommonEnding(BestEnding):
         assert ctx.result.best is not None
         verdicts = self._told(choice.candidate, only_exact=True)
         verdicts.pop(ctx.me, None)
-        estimates = self._told(choice.candidate) | {ctx.me: ctx.result.best.figure}
+        estimates = self._told(choice.candidate) | {ctx.me: ctx.result.best.metrics}
         self._change(best=replace(ctx.result.best, verdicts=verdicts, overall=None, estimates=estimates))
         ctx.scores.recall_best(estimates)
-        return self._count_verdicts()
+        return self._count_evaluations()
 
     def _test(self) -> Evaluate:
         return replace(super()._test(), beside_alone=self._result_is_best)
@@ -421,15 +430,17 @@ class CommonEnding(BestEnding):
         return result.best.overall
 
 
-def _verdict(blob: BlobId, figure: Figure) -> Verdict:
-    figure = figure if math.isfinite(figure.loss) else HOPELESS
-    return Verdict(verdict_name(blob), figure.loss, figure.accuracy)
+def _verdict(blob: BlobId, metrics: Metrics) -> PeerEvaluation:
+    metrics = metrics if math.isfinite(metrics.loss) else HOPELESS
+    return PeerEvaluation(weights_name(blob), metrics.loss, metrics.accuracy)
 
 
-def _judgements(exact: Figures, estimates: Figures) -> tuple[Judgement, ...]:
+def _judgements(exact: PeerMetrics, estimates: PeerMetrics) -> tuple[Judgement, ...]:
     """Return the verdicts, and then the estimates of the other members."""
-    figures = exact | {peer: one for peer, one in estimates.items() if peer not in exact}
-    found = [Judgement(name_of(peer), one.loss, one.accuracy, peer in exact) for peer, one in figures.items()]
+    peer_metrics = exact | {peer: one for peer, one in estimates.items() if peer not in exact}
+    found = [
+        Judgement(name_of(peer), one.loss, one.accuracy, peer in exact) for peer, one in peer_metrics.items()
+    ]
     return tuple(found[:JUDGES_MAX])
 
 

@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.comparison import metrics_of
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.different_data import meeting
 from p2ptrain.coordination.different_data.keeping_step import late_warning
 from p2ptrain.coordination.different_data.scores import Overall
-from p2ptrain.coordination.figures import figure_of
 from p2ptrain.coordination.result import Last, Result, Tested
 from p2ptrain.node.ending.contract import Ending, Parts
 from p2ptrain.node.lifecycle import TEST_TAG, State
@@ -23,7 +23,7 @@ SPOILT = (
 
 def work_in(ctx: Context, step: int) -> int:
     """Return the steps in a member's weights, which under `diloco` are those of all members."""
-    return step if ctx.board.steps is None else ctx.board.steps
+    return step if ctx.shared_state.steps is None else ctx.shared_state.steps
 
 
 class LastEnding(Ending):
@@ -114,7 +114,7 @@ class LastEnding(Ending):
             return []
         metrics = event.metrics[0] if event.metrics else {}
         self._change(
-            test=figure_of(event), tested=Tested(event.errors[0], event.examples, metrics, event.weights)
+            test=metrics_of(event), tested=Tested(event.errors[0], event.examples, metrics, event.weights)
         )
         self._tested = event
         return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]

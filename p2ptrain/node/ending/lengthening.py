@@ -7,7 +7,7 @@ import math
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.figures import figure_of
+from p2ptrain.coordination.comparison import metrics_of
 from p2ptrain.coordination.result import Best, goal_digest
 from p2ptrain.node.ending.contract import Parts
 from p2ptrain.node.ending.record import has_new_data
@@ -56,8 +56,8 @@ class Lengthening:
             return [Evaluate(TAG, (event.blob,))]
         file, last = self._file, self._ctx.result.last
         if self.is_busy and file and last and isinstance(event, Evaluated) and math.isfinite(event.losses[0]):
-            figure = figure_of(event)
-            self._finished = Best(replace(file, loss=figure.loss), figure.accuracy, last.step, last.work)
+            metrics = metrics_of(event)
+            self._finished = Best(replace(file, loss=metrics.loss), metrics.accuracy, last.step, last.work)
         self.is_busy = False
         return []
 
@@ -66,7 +66,7 @@ class Lengthening:
         ctx, best, self._finished = self._ctx, self._finished, None
         if best is not None:
             ctx.result = replace(
-                ctx.result, best=best, to_beat=best.figure, may_be_outdated=False, later_loss=None
+                ctx.result, best=best, to_beat=best.metrics, may_be_outdated=False, later_loss=None
             )
         elif has_new_data:
             ctx.result = replace(ctx.result, to_beat=None)

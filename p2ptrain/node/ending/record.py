@@ -7,8 +7,8 @@ import math
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.comparison import Metrics, beats, has_declined, metrics_of
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.figures import Figure, beats, figure_of, has_declined
 from p2ptrain.coordination.result import OTHER_DATA, Best
 from p2ptrain.node.ending.last import work_in
 from p2ptrain.protocol.inputs import Evaluated, TrainerReady
@@ -25,10 +25,10 @@ def has_new_data(ctx: Context, ready: TrainerReady) -> bool:
     return data == OTHER_DATA or (bool(ready.own_data) and data not in ("", ready.own_data))
 
 
-def falls_short(ctx: Context, figure: Figure) -> bool:
+def falls_short(ctx: Context, metrics: Metrics) -> bool:
     """Return whether the run has been lengthened, and these weights do not beat its earlier result."""
     to_beat = ctx.result.to_beat
-    return to_beat is not None and not beats(figure, to_beat, is_text=ctx.manifest.task == "text")
+    return to_beat is not None and not beats(metrics, to_beat, is_text=ctx.manifest.task == "text")
 
 
 class BestWeights:
@@ -46,18 +46,18 @@ class BestWeights:
         """Take in what the best weights give on the member's changed files."""
         ctx = self._ctx
         best = ctx.result.best
-        figure = figure_of(event)
-        if best is not None and math.isfinite(figure.loss):
-            estimates = best.estimates and best.estimates | {ctx.me: figure}
-            offer = replace(best.offer, loss=figure.loss)
-            best = replace(best, offer=offer, accuracy=figure.accuracy, estimates=estimates)
+        metrics = metrics_of(event)
+        if best is not None and math.isfinite(metrics.loss):
+            estimates = best.estimates and best.estimates | {ctx.me: metrics}
+            offer = replace(best.offer, loss=metrics.loss)
+            best = replace(best, offer=offer, accuracy=metrics.accuracy, estimates=estimates)
             ctx.result = replace(ctx.result, best=best)
 
     def on_evaluated(self, event: Evaluated, step: int) -> None:
         """Note an evaluation. The strategy offers the weights once they are written, with only a loss."""
         self.has_diverged = not all(map(math.isfinite, event.losses))
         if len(event.losses) == 1:
-            found = figure_of(event).accuracy, step, work_in(self._ctx, step)
+            found = metrics_of(event).accuracy, step, work_in(self._ctx, step)
             remember(self._measured, event.losses[0], found, MEASURED_MAX)
 
     def on_report(self, report: Report, *, is_result: bool) -> None:
@@ -74,9 +74,9 @@ class BestWeights:
             best = Best(offer, accuracy, step, work, estimates=ctx.scores.saved.best_figures)
         elif is_measured_now:  # a GPU can give the same weights a slightly different loss
             best = replace(best, offer=offer)
-        later = Figure(report.loss, report.accuracy)
+        later = Metrics(report.loss, report.accuracy)
         is_text = ctx.manifest.task == "text"
         has_fallen_short = falls_short(ctx, later) and best.offer.loss <= later.loss
-        is_open = not (is_result or has_fallen_short or has_declined(later, best.figure, is_text=is_text))
+        is_open = not (is_result or has_fallen_short or has_declined(later, best.metrics, is_text=is_text))
         later_loss = None if is_open or is_measured_now else report.loss
         ctx.result = replace(ctx.result, best=best, may_be_outdated=is_open, later_loss=later_loss)

@@ -19,10 +19,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import NamedTuple
 
+from p2ptrain.coordination.comparison import Metrics, PeerMetrics
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.figures import Figure, Figures
-from p2ptrain.node.ending.company import name_of
-from p2ptrain.protocol.messages import REFUSED_MAX, Candidate, End, verdict_name
+from p2ptrain.node.ending.participants import name_of
+from p2ptrain.protocol.messages import REFUSED_MAX, Candidate, End, weights_name
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
 
@@ -53,7 +53,7 @@ class Rival(NamedTuple):
     has_say: bool
     objects: bool
     overrules: bool
-    verdicts: Figures
+    verdicts: PeerMetrics
 
     @property
     def blob(self) -> BlobId:
@@ -67,7 +67,9 @@ class Rival(NamedTuple):
 
 def visitors_of(ctx: Context) -> bytes:
     """Return the short names of the visitors that train, for `Settled.visitors`."""
-    return b"".join(name_of(peer) for peer in ctx.membership.trainers if ctx.board.brief.is_visitor(peer))
+    return b"".join(
+        name_of(peer) for peer in ctx.membership.trainers if ctx.shared_state.brief.is_visitor(peer)
+    )
 
 
 class Rivals:
@@ -86,7 +88,7 @@ class Rivals:
     def clear(self) -> None:
         """Forget what was found beside an earlier result."""
         self._found: list[Rival] = []
-        self._weighed: dict[BlobId, tuple[Case, Figure]] = {}
+        self._weighed: dict[BlobId, tuple[Case, Metrics]] = {}
 
     def update(self) -> None:
         """Read the reports."""
@@ -100,18 +102,18 @@ class Rivals:
                 groups[end.result.offer.blob][peer] = end
         # Without a file, no other member can take this one's result.
         own_rank = self._rank([ctx.me, *groups.pop(own.blob, ())]) if own else None
-        name = verdict_name(own.blob) if own else b""
+        name = weights_name(own.blob) if own else b""
         self._found = []
         for ends in sorted(groups.values(), key=lambda one: self._rank(list(one))):
             holders = sorted(ends, key=lambda peer: self._rank([peer]))
             heard = [peer for peer in holders if self._has_say(peer, ends[peer])]
             objectors = [peer for peer in heard if name in ends[peer].refused]
             is_higher = own_rank is None or self._rank(holders) < own_rank
-            overrules = is_higher and not all(map(ctx.board.brief.is_visitor, objectors))
+            overrules = is_higher and not all(map(ctx.shared_state.brief.is_visitor, objectors))
             end = ends[(heard or holders)[0]]
             assert end.result is not None
             verdicts = {
-                peer: Figure(one.loss, one.accuracy)
+                peer: Metrics(one.loss, one.accuracy)
                 for peer in objectors
                 for one in ends[peer].verdicts
                 if one.weights == name
@@ -125,7 +127,7 @@ class Rivals:
 
     def _rank(self, holders: list[PeerId]) -> tuple[bool, bool, int, PeerId]:
         """Return a key that sorts the highest result first."""
-        brief = self._ctx.board.brief
+        brief = self._ctx.shared_state.brief
         is_trusted = any(peer in brief.trusted for peer in holders)
         return not is_trusted, all(map(brief.is_visitor, holders)), -len(holders), min(holders)
 
@@ -135,7 +137,7 @@ class Rivals:
         Nor does a trusted member trade a history, which was checked round by round, for a visitor's file.
         """
         ctx = self._ctx
-        settled, brief = ctx.result.settled, ctx.board.brief
+        settled, brief = ctx.result.settled, ctx.shared_state.brief
         assert settled is not None
         if end.rollbacks < settled.rollbacks:
             return False
@@ -158,10 +160,10 @@ class Rivals:
         self._rests_until = self._ctx.now + backoff(self._looks, PAUSE_FIRST_S, PAUSE_MAX_S)
         self._looks += 1
 
-    def refuse(self, rival: Rival, found: Figure) -> None:
+    def refuse(self, rival: Rival, found: Metrics) -> None:
         remember(self._weighed, rival.blob, (rival.case, found), WEIGHED_MAX)
 
-    def refuse_early(self, blob: BlobId, found: Figure) -> None:
+    def refuse_early(self, blob: BlobId, found: Metrics) -> None:
         """Spare a second look at a result that was refused before this member's own was settled."""
         remember(self._weighed, blob, ((False, True, 0), found), WEIGHED_MAX)
 
@@ -172,10 +174,10 @@ class Rivals:
         One that was weighed stays listed until the next look, or its holders would think again and again.
         """
         listed = (one for one in self._found if one.blob in self._weighed or self._is_refused(one))
-        return tuple(verdict_name(one.blob) for one in listed)[:REFUSED_MAX]
+        return tuple(weights_name(one.blob) for one in listed)[:REFUSED_MAX]
 
     @property
-    def measured(self) -> list[tuple[BlobId, Figure]]:
+    def measured(self) -> list[tuple[BlobId, Metrics]]:
         """What this member has found for the rivals that it has weighed."""
         found = [(one.blob, self._weighed[one.blob][1]) for one in self._found if one.blob in self._weighed]
         return found[:REFUSED_MAX]

@@ -17,10 +17,10 @@ from p2ptrain.coordination.result import (
     goal_digest,
     has_common_model,
 )
-from p2ptrain.node.ending.company import AGREEING_S, NOBODY, Company, name_of
 from p2ptrain.node.ending.contract import Parts
 from p2ptrain.node.ending.last import LastEnding, work_in
 from p2ptrain.node.ending.lengthening import Lengthening
+from p2ptrain.node.ending.participants import AGREEING_S, NOBODY, Participants, name_of
 from p2ptrain.node.ending.record import BestWeights, has_new_data
 from p2ptrain.node.ending.rivals import Rival, Rivals, visitors_of
 from p2ptrain.node.ending.weight_evaluator import TAG, UNUSABLE, WeightEvaluator
@@ -88,7 +88,9 @@ class SettlingEnding(LastEnding):
         """Forget an earlier end."""
         self._finish = finish
         self._told_at = self._ctx.now
-        self._company = Company(self._ctx, self._goal, is_patient=self._has_stopped or self._was_brief)
+        self._participants = Participants(
+            self._ctx, self._goal, is_patient=self._has_stopped or self._was_brief
+        )
         self._evaluator.clear()
         self._written: Piece | None = None
         self._must_write = self._is_one_of_many or self._is_for_server
@@ -193,15 +195,15 @@ class SettlingEnding(LastEnding):
         settled = ctx.result.settled
         if settled is None or self._run.have_steps_ended:
             return
-        if settled.rollbacks != ctx.board.rollbacks or self._run.step > settled.step:
+        if settled.rollbacks != ctx.shared_state.rollbacks or self._run.step > settled.step:
             self._reopen_record(ctx.result.data)
 
     def complete(self, report: Report) -> Report:
         report = super().complete(report)
         result = self._ctx.result
-        figure = self._evaluator.figures.get(self._result_ref, UNUSABLE)
-        if result.is_final and figure != UNUSABLE:
-            report = replace(report, loss=figure.loss, accuracy=figure.accuracy)
+        metrics = self._evaluator.peer_metrics.get(self._result_ref, UNUSABLE)
+        if result.is_final and metrics != UNUSABLE:
+            report = replace(report, loss=metrics.loss, accuracy=metrics.accuracy)
         return replace(report, end=self._statement())
 
     def _statement(self) -> End | None:
@@ -217,11 +219,11 @@ class SettlingEnding(LastEnding):
             return replace(end, refused=self._rivals.refused, rollbacks=settled.rollbacks)
         if not self._run.have_steps_ended or ctx.paused:
             return None
-        company = self._company
+        participants = self._participants
         if not self._nominated:
-            return End(company.goal, NOBODY, _printable(self._finish.reason))
+            return End(participants.goal, NOBODY, _printable(self._finish.reason))
         reason = _printable(self._nominated[0].reason)
-        return End(company.goal, name_of(company.chooser), reason, self._candidates)
+        return End(participants.goal, name_of(participants.chooser), reason, self._candidates)
 
     @property
     def _candidates(self) -> tuple[Candidate, ...]:
@@ -273,26 +275,26 @@ class SettlingEnding(LastEnding):
         return [SendReport(run.report)]
 
     def _next(self) -> list[Effect]:
-        company = self._company
+        participants = self._participants
         if self._ctx.result.is_final:
             if (effects := self._write_late() or self._look()) is not None:
                 return effects
             return self._finish_if_done()
         is_nominating = not self._nominated
         if self._is_one_of_many:
-            company.update(can_choose=self._run.trains and (is_nominating or bool(self._candidates)))
+            participants.update(can_choose=self._run.trains and (is_nominating or bool(self._candidates)))
         if is_nominating:
             return self._write_last() or self._nominate() or self._next()
-        if author := next(filter(self._may_take, company.authors()), None):
+        if author := next(filter(self._may_take, participants.authors()), None):
             return self._take(author)
-        if company.chooser != self._ctx.me:
+        if participants.chooser != self._ctx.me:
             return self._assist()
-        return [] if company.is_gathering() else self._choose()
+        return [] if participants.is_gathering() else self._choose()
 
     def _write_last(self) -> Step:
         def then(piece: Piece | None) -> None:
             self._written = piece
-            self._company.size_bytes = piece.size_bytes if piece else 0
+            self._participants.size_bytes = piece.size_bytes if piece else 0
             self._blobs.pin_for_result([piece.blob] if piece else [])
 
         if not self._must_write:
@@ -324,9 +326,9 @@ class SettlingEnding(LastEnding):
         written, candidate = self._written, None
         if (
             written is not None
-            and (figure := self._evaluator.figures.get(written.blob, UNUSABLE)) != UNUSABLE
+            and (metrics := self._evaluator.peer_metrics.get(written.blob, UNUSABLE)) != UNUSABLE
         ):
-            offer = Offer(written.blob, written.size_bytes, figure.loss)
+            offer = Offer(written.blob, written.size_bytes, metrics.loss)
             candidate = Candidate(offer, True, work_in(self._ctx, self._run.step))
         return Choice(self._last_ref, candidate, self._finish.reason, self._ctx.me)
 
@@ -336,23 +338,23 @@ class SettlingEnding(LastEnding):
 
     def _take(self, author: PeerId) -> list[Effect]:
         """Take a step towards the result of a member that is settled."""
-        end = self._company.ended[author]
+        end = self._participants.ended[author]
         assert end.result is not None
         choice = Choice(end.result.offer.blob, end.result, clean(end.reason, REASON_CHARS_MAX), author)
         if (effects := self._weigh(choice)) is not None or (effects := self._check(choice)) is not None:
             return effects
-        if self._evaluator.figures[choice.ref] != UNUSABLE and self._accepts(choice):
+        if self._evaluator.peer_metrics[choice.ref] != UNUSABLE and self._accepts(choice):
             return self._settle(choice, end.chooser)
-        self._company.pass_over(author)
+        self._participants.pass_over(author)
         if not self._evaluator.is_lost(piece_of(end.result)):
-            self._rivals.refuse_early(end.result.offer.blob, self._evaluator.figures[choice.ref])
+            self._rivals.refuse_early(end.result.offer.blob, self._evaluator.peer_metrics[choice.ref])
         return [Note("refused_result", {"peer": short(author)})]
 
     def _weigh(self, choice: Choice) -> Step:
         assert choice.candidate is not None
         piece = piece_of(choice.candidate)
         is_here = self._ctx.holds(piece.blob)
-        sources = [] if is_here else self._company.sources(piece.blob, choice.author)
+        sources = [] if is_here else self._participants.sources(piece.blob, choice.author)
         return self._evaluator.weigh(piece, sources, self._beside)
 
     def _look(self) -> Step:
@@ -368,7 +370,7 @@ class SettlingEnding(LastEnding):
         piece, reason = piece_of(rival.result), clean(rival.end.reason, REASON_CHARS_MAX)
         if effects := evaluator.evaluate(own) or evaluator.evaluate(self._last_ref):
             return effects
-        beside = own if evaluator.figures[own] != UNUSABLE else None
+        beside = own if evaluator.peer_metrics[own] != UNUSABLE else None
         if (effects := evaluator.weigh(piece, rival.holders[:JUDGES_MAX], beside)) is not None:
             return effects
         self._rival = None
@@ -377,9 +379,11 @@ class SettlingEnding(LastEnding):
             evaluator.forget(piece)
             return None
         choice = Choice(piece.blob, rival.result, reason, rival.holders[0])
-        if evaluator.figures[choice.ref] != UNUSABLE and (beside is None or self._gives_way(choice, rival)):
+        if evaluator.peer_metrics[choice.ref] != UNUSABLE and (
+            beside is None or self._gives_way(choice, rival)
+        ):
             return self._settle(choice, rival.end.chooser)
-        self._rivals.refuse(rival, evaluator.figures[choice.ref])
+        self._rivals.refuse(rival, evaluator.peer_metrics[choice.ref])
         return [Note("refused_result", {"peer": short(choice.author)})]
 
     def _settle(self, choice: Choice, chooser: bytes = b"") -> list[Effect]:
@@ -391,7 +395,7 @@ class SettlingEnding(LastEnding):
         settled = Settled(
             goal=self._goal,
             step=self._run.step,
-            rollbacks=ctx.board.rollbacks,
+            rollbacks=ctx.shared_state.rollbacks,
             is_early=self._has_stopped,
             reason=choice.reason,
             is_alone=self._finish.alone,
@@ -410,8 +414,8 @@ class SettlingEnding(LastEnding):
 
     def _adoption(self, choice: Choice) -> Note:
         """Name the member whose weights have won, as far as the reports still tell."""
-        source = self._company.origins.get(choice.ref, choice.author)
-        loss = self._evaluator.figures[choice.ref].loss
+        source = self._participants.origins.get(choice.ref, choice.author)
+        loss = self._evaluator.peer_metrics[choice.ref].loss
         event = "adopted" if self._has_stopped else "took_result"  # only the first continues a lineage
         return Note(event, {"from": short(source), "loss": loss, "step": self._run.step})
 
@@ -425,13 +429,13 @@ class SettlingEnding(LastEnding):
     def _keep(self, choice: Choice) -> None:
         """Make the chosen weights the record's best."""
         assert choice.candidate is not None
-        figures, best = self._evaluator.figures, self._ctx.result.best
-        figure = figures[choice.ref]
-        offer = replace(choice.candidate.offer, loss=figure.loss)
+        peer_metrics, best = self._evaluator.peer_metrics, self._ctx.result.best
+        metrics = peer_metrics[choice.ref]
+        offer = replace(choice.candidate.offer, loss=metrics.loss)
         if best is None or best.offer.blob != offer.blob:
             best = Best(offer, step=self._run.step if choice.is_last else None, work=choice.candidate.work)
-        best = replace(best, offer=replace(best.offer, loss=figure.loss), accuracy=figure.accuracy)
-        later_loss = None if choice.is_last else figures.get(self._last_ref, UNUSABLE).loss
+        best = replace(best, offer=replace(best.offer, loss=metrics.loss), accuracy=metrics.accuracy)
+        later_loss = None if choice.is_last else peer_metrics.get(self._last_ref, UNUSABLE).loss
         self._change(best=best, last=None, later_loss=later_loss)
 
     def _pin(self) -> None:
@@ -444,17 +448,17 @@ class SettlingEnding(LastEnding):
         if (must_report or ref != OWN) and (effects := self._evaluator.evaluate(ref)):
             return effects
         if self._is_one_of_many:
-            self._company.update(can_choose=True)
-            if self._company.is_handing_out():
+            self._participants.update(can_choose=True)
+            if self._participants.is_handing_out():
                 return []
         effects = [drop for blob in self._evaluator.downloaded for drop in self._blobs.drop(blob)]
         settled = ctx.result.settled
         is_other = ref not in (OWN, self._last_ref)
         if is_other and settled and settled.candidate and settled.candidate.is_last:
             effects.append(Adopt(ADOPT_TAG, ref))  # so that the checkpoint and a longer run have them too
-        if run.report is None and (figure := self._evaluator.figures.get(ref, UNUSABLE)) != UNUSABLE:
+        if run.report is None and (metrics := self._evaluator.peer_metrics.get(ref, UNUSABLE)) != UNUSABLE:
             offer = ctx.held(ctx.result.offer)
-            effects.append(SendReport(Report(run.step, run.samples, figure.loss, figure.accuracy, offer)))
+            effects.append(SendReport(Report(run.step, run.samples, metrics.loss, metrics.accuracy, offer)))
         return [*effects, self._finish]
 
     def conclude(self) -> list[Effect]:
@@ -468,7 +472,7 @@ class SettlingEnding(LastEnding):
             return ""
         if self._ctx.result.is_final:
             return "comparing results" if self._rival else "waiting until the others have the result"
-        chooser = self._company.chooser
+        chooser = self._participants.chooser
         return "choosing the result" if chooser == self._ctx.me else f"{short(chooser)} chooses the result"
 
     def warnings(self) -> list[str]:

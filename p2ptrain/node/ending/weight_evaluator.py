@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from p2ptrain.coordination.comparison import Metrics, metrics_of
 from p2ptrain.coordination.contract import fetch_s
-from p2ptrain.coordination.figures import Figure, figure_of
 from p2ptrain.node.ending.contract import Parts
 from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, Publish
 from p2ptrain.protocol.inputs import Evaluated, FetchFailed, Input, Published, TimerFired
@@ -19,7 +19,7 @@ TAG = "node:end"
 DOWNLOADS_MAX = 6
 """Attempts at one download (guess)."""
 
-UNUSABLE = Figure(math.inf)
+UNUSABLE = Metrics(math.inf)
 """The figure of weights that could not be downloaded or evaluated."""
 
 
@@ -41,7 +41,7 @@ class WeightEvaluator:
         self.clear()
 
     def clear(self) -> None:
-        self.figures: dict[Ref, Figure] = {}
+        self.peer_metrics: dict[Ref, Metrics] = {}
         self.metrics: dict[Ref, dict[str, float]] = {}
         self.errors: dict[Ref, float] = {}
         self.differences: dict[Ref, float] = {}
@@ -74,7 +74,7 @@ class WeightEvaluator:
     def forget(self, piece: Piece) -> None:
         """Allow new attempts at a download that was given up."""
         self._failures.pop(piece.blob, None)
-        self.figures.pop(piece.blob, None)
+        self.peer_metrics.pop(piece.blob, None)
 
     def download(self, piece: Piece, sources: list[PeerId]) -> list[Effect]:
         """Make an attempt at a download."""
@@ -95,8 +95,8 @@ class WeightEvaluator:
     def weigh(self, piece: Piece, sources: list[PeerId], beside: Ref | None = None) -> list[Effect] | None:
         """Take the next step towards a figure for these weights. Return None once they are here with one."""
         if self.is_lost(piece):
-            self.figures[piece.blob] = UNUSABLE
-        if self.figures.get(piece.blob) == UNUSABLE:
+            self.peer_metrics[piece.blob] = UNUSABLE
+        if self.peer_metrics.get(piece.blob) == UNUSABLE:
             return None
         if not self._ctx.holds(piece.blob):
             return self.download(piece, sources)
@@ -104,16 +104,16 @@ class WeightEvaluator:
 
     def evaluate(self, ref: Ref, beside: Ref | None = None) -> list[Effect] | None:
         """Evaluate weights that are here, unless that was done."""
-        if ref in self.figures:
+        if ref in self.peer_metrics:
             return None
         self._then = partial(self._on_evaluated, ref)
         return [Evaluate(TAG, (ref,) if beside is None else (beside, ref))]
 
     def _on_evaluated(self, ref: Ref, event: Input) -> None:
         if not (isinstance(event, Evaluated) and math.isfinite(event.losses[-1])):
-            self.figures[ref] = UNUSABLE
+            self.peer_metrics[ref] = UNUSABLE
             return
-        self.figures[ref] = figure_of(event, -1)
+        self.peer_metrics[ref] = metrics_of(event, -1)
         self.metrics[ref] = event.metrics[-1] if event.metrics else {}
         self.errors[ref] = event.errors[-1]
         self.differences[ref] = event.differences[1] if len(event.differences) > 1 else math.nan

@@ -11,7 +11,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.system import machine
 from p2ptrain.trainer.gpu_room import has_windows_driver, usable_bytes
-from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeStage, torch_names
+from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeStep, torch_names
 
 SMALL_BYTES = 500 * 10**6
 """A model that needs less fits any computer that runs torch, which is then not worth the wait."""
@@ -33,7 +33,7 @@ def shortages(manifest: Manifest, config: Config) -> list[str]:
         return compare(needs, (), config)
     with waiting("checking this computer's memory"):
         found = TorchProbe(ProbeRequest(device), timeout_s=PROBE_S).finish()
-    if found.stage < ProbeStage.DEVICES:  # `doctor` and the trainer explain a broken torch
+    if found.stage < ProbeStep.DEVICES:  # `doctor` and the trainer explain a broken torch
         return []
     return compare(needs, _in_use(found.gpus, device), config)
 

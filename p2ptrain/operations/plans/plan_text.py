@@ -10,7 +10,7 @@ from p2ptrain.home import settings
 from p2ptrain.home.config import Config, stays_awake
 from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import warn
-from p2ptrain.operations.plans import group_wishes
+from p2ptrain.operations.plans import group_options
 from p2ptrain.operations.swarms.summaries import what_a_summary_reveals, who_must_meet
 from p2ptrain.planning import overview, rounds, server
 from p2ptrain.planning.costs import UPLINK, Costs
@@ -212,7 +212,7 @@ def _group_rows(manifest: Manifest) -> _Rows:
 
 def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
     """Say so if the text ends a group's run well before the days that `options` give it."""
-    group = group_wishes.wishes(options)["group"]
+    group = group_options.plan_options(options)["group"]
     if manifest.summaries is Summaries.COMBINED:
         return []
     if group is None or options["tokens"] or GroupCosts(manifest).days > 0.85 * group.days:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination import figures
-from p2ptrain.coordination.figures import Figure
+from p2ptrain.coordination import comparison
+from p2ptrain.coordination.comparison import Metrics
 from p2ptrain.coordination.result import Best, Result
 from p2ptrain.display import scores
 from p2ptrain.display.formatting import number
@@ -196,18 +196,18 @@ def _compare(model: TrainedModel, folder: SwarmFolder, record: Result, best: Bes
         found = model.score("validation", is_brief=True)[0]
     error = difference_error(last, found)
     is_text = model.task.text is not None
-    falls_short = record.to_beat is not None and not figures.beats(
+    falls_short = record.to_beat is not None and not comparison.beats(
         _figure(last), _figure(found), is_text=is_text
     )
-    if not (falls_short or figures.is_better(_figure(found), _figure(last), error, is_text=is_text)):
+    if not (falls_short or comparison.is_better(_figure(found), _figure(last), error, is_text=is_text)):
         load_last(model, folder)
         return LAST
     model.step = _step_of(folder, replace(best, offer=replace(best.offer, loss=found.loss)), model)
     return f"the best weights, with validation loss {number(found.loss)}; the last have {number(last.loss)}"
 
 
-def _figure(score: Score) -> Figure:
-    return Figure(score.loss, score.accuracy if math.isfinite(score.accuracy) else None)
+def _figure(score: Score) -> Metrics:
+    return Metrics(score.loss, score.accuracy if math.isfinite(score.accuracy) else None)
 
 
 def _step_of(folder: SwarmFolder, best: Best, model: TrainedModel) -> int | None:
@@ -315,12 +315,12 @@ def _consider(model: TrainedModel, folder: SwarmFolder, offered: Fetched) -> str
             _load_fetched(model, folder, offered)
             found = _figure(model.score("validation", is_brief=True)[0])
         if not manifest.learns_from_all:
-            is_worse = math.isfinite(own.loss) and figures.has_declined(found, own, is_text=is_text)
+            is_worse = math.isfinite(own.loss) and comparison.has_declined(found, own, is_text=is_text)
             if (record.to_beat is not None or record.is_final) and not offered.held.standing.is_final:
-                is_worse |= figures.beats(own, found, is_text=is_text)
+                is_worse |= comparison.beats(own, found, is_text=is_text)
         else:  # others' data raises the loss here, and most of all that of weights which were trained alone
             is_common = record.best is not None and len(record.best.estimates) > 1
-            is_worse = is_common and figures.is_spoilt(found, own, is_text=is_text)
+            is_worse = is_common and comparison.is_spoilt(found, own, is_text=is_text)
         problem = ""
         if is_worse or not math.isfinite(found.loss):
             losses = f"{number(found.loss)} here, and these {number(own.loss)}"

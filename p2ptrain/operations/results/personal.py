@@ -19,7 +19,7 @@ from p2ptrain.trainer.data import folders
 
 if TYPE_CHECKING:
     from p2ptrain.home.swarms import SwarmFolder
-    from p2ptrain.trainer.at_home import Outcome
+    from p2ptrain.trainer.at_home import HomeTraining
     from p2ptrain.trainer.data.loader import Splits
     from p2ptrain.trainer.result import TrainedModel
 
@@ -85,7 +85,7 @@ def _asked_for(model: TrainedModel, splits: Splits) -> str:
     return f"the common model, since training on your files did not lower its loss of {number(outcome.loss)}"
 
 
-def _take(model: TrainedModel, outcome: Outcome) -> str:
+def _take(model: TrainedModel, outcome: HomeTraining) -> str:
     model.vector.load(outcome.trainer.vector.flat)
     losses = f"from {number(outcome.first_loss)} to {number(outcome.loss)}"
     return f"your own model: {outcome.step:,} steps on your files lowered their validation loss {losses}"

@@ -28,7 +28,7 @@ FAILING_S: Seconds = 30.0
 """A trainer that has not come back within this time has been started again several times."""
 
 
-class Wish(NamedTuple):
+class ExperimentOptions(NamedTuple):
     """The options of `swarm next`. None keeps what the last experiment had.
 
     founding: the settings with which the swarm was created.
@@ -42,7 +42,7 @@ class Wish(NamedTuple):
     seed: int | None
 
 
-def stage_called(folder: SwarmFolder, wish: Wish) -> int | None:
+def stage_called(folder: SwarmFolder, wish: ExperimentOptions) -> int | None:
     """Return the stage that has the wish's name. Raises ConfigError if that is another experiment."""
     for stage, manifest in home_stages.manifests(folder).items() if wish.name else ():
         if manifest.experiment is None or manifest.experiment.name != wish.name:
@@ -56,7 +56,7 @@ def stage_called(folder: SwarmFolder, wish: Wish) -> int | None:
     return None
 
 
-def begin(home: Home, folder: SwarmFolder, wish: Wish, *, yes: bool) -> None:
+def begin(home: Home, folder: SwarmFolder, wish: ExperimentOptions, *, yes: bool) -> None:
     """Sign the next experiment with the code and the data that are here now. Raises P2PTrainError."""
     before, stage = folder.manifest(), folder.stage() + 1
     status = daemon_status(home, folder)
@@ -76,7 +76,7 @@ def begin(home: Home, folder: SwarmFolder, wish: Wish, *, yes: bool) -> None:
     stages.enter(home, folder)
 
 
-def _wished(before: Manifest, wish: Wish) -> Manifest:
+def _wished(before: Manifest, wish: ExperimentOptions) -> Manifest:
     """Fresh weights get the defaults of today's code, and trained ones keep their settings."""
     task = find(before.task, before.format)
     known = pinning.setting_names(task)

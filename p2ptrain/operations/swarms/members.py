@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from p2ptrain.daemon.peers import member_names
 from p2ptrain.daemon.peers.contacts import saved_contacts
 from p2ptrain.daemon.peers.member_names import Named
-from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.daemon.public.owners import cast_vote, confirm_votes, is_owner
 from p2ptrain.daemon.public.profile import set_profile
 from p2ptrain.daemon.public.servers import ServerList
@@ -30,7 +30,7 @@ def find_member(home: Home, folder: SwarmFolder, text: str, also: Iterable[PeerI
     """Return the one member that `text` means, among the known ones and `also`, or raise ConfigError."""
     status = daemon_status(home, folder)
     live = dict.fromkeys(map(peer_text, also), "") | (roster.names_by_id(status) if status else {})
-    return member_names.find_member(folder, text, live, PeerBook(home.peers).aliases)
+    return member_names.find_member(folder, text, live, PeerRegistry(home.peers).aliases)
 
 
 def remove(home: Home, folder: SwarmFolder, text: str, *, is_compromised: bool, yes: bool) -> None:

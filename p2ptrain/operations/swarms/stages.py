@@ -15,7 +15,7 @@ from p2ptrain.control.api import Status
 from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import confirm, say, waiting, warn
 from p2ptrain.operations.home import complete_stage, daemon_status, notify_daemon, settings_or_defaults
-from p2ptrain.operations.plans import group_wishes
+from p2ptrain.operations.plans import group_options
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.planning.stage import OF_THE_FILES
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
@@ -258,7 +258,7 @@ def _planned(
         manifest = replace(
             before, task_config=settings, seed=secrets.randbits(32), plan=None, protocol=PROTOCOL, **goal
         )
-        group = _same_group(before) | group_wishes.given(options)
+        group = _same_group(before) | group_options.given(options)
         manifest = planned(
             manifest, settings_or_defaults(home), tokens, UPLINK, has_strategy=True, group=group, here=here
         )
@@ -293,7 +293,7 @@ def _same_group(before: Manifest) -> dict[str, Any]:
         "people": plan.people,
         "hours": plan.hours,
         "apart": plan.apart or None,
-        "gpu": group_wishes.HERE,
+        "gpu": group_options.HERE,
     }
     with suppress(ConfigError):
         group["gpu"] = named_card(plan.device).name

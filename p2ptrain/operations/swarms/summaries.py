@@ -49,18 +49,18 @@ def standings(home: Home, folder: SwarmFolder) -> dict[PeerId, tuple[Entry, str]
 
     This does not rely on the daemon, which may not have run since the user's last decision.
     """
-    from p2ptrain.daemon.peers.peer_book import PeerBook
+    from p2ptrain.daemon.peers.peer_registry import PeerRegistry
     from p2ptrain.home import summaries
     from p2ptrain.protocol.summaries import Entry
 
     revocations, me = folder.revocations(), folder.membership().member.peer
-    reasons = dict.fromkeys(PeerBook(home.peers).banned, "banned here")
+    reasons = dict.fromkeys(PeerRegistry(home.peers).banned, "banned here")
     reasons |= {me: "withdrawn"} if summaries.is_withdrawn(folder) else {}
     found = {}
     for peer, signed in summaries.SummaryStore(folder).entries.items():
         entry = summaries.in_stage(signed, folder.stage())
         lacks = "" if entry.summary else "too few examples" if entry.data else "withdrawn"
-        if not entry.summary and (entry.lesson or signed.entry.summary):
+        if not entry.summary and (entry.local_round or signed.entry.summary):
             lacks = "not trained yet"
         is_void = revocations.removes(signed.member)
         found[peer] = entry, "revoked" if is_void else reasons.get(peer, lacks)

@@ -250,7 +250,7 @@ class Strategy(BaseStrategy[Phase]):
         self._mean_turn = ring.turn
         self._election.on_round_over(has_result=True)
         self._ready = replace(self._ready, outcome=RingOutcome.OK, silent=None)
-        ctx.pacing.on_merged(ctx.now, 2 * F32_BYTES * ctx.pacing.gauges.numbers * (1 - 1 / len(ring.members)))
+        ctx.pacing.on_merged(ctx.now, 2 * F32_BYTES * ctx.pacing.stats.numbers * (1 - 1 / len(ring.members)))
         step = self._outer.step("outer", BASE, None, MEAN)
         return [Note("averaged", fields), *step, Adopt("mean", MEAN), *self._end_round(ctx)]
 

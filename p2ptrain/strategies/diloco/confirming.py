@@ -52,14 +52,14 @@ class Confirming:
         self._is_glancing = True
         member.borrow_slot()
         member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
-        then = partial(self._on_glanced, member.health.to_confirm, member.ctx.board.changes)
+        then = partial(self._on_glanced, member.health.to_confirm, member.ctx.shared_state.changes)
         member.out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, then)
         return False
 
     def _on_glanced(self, request: tuple[PeerId, int] | None, changes: int, reply: Evaluated | None) -> None:
         member = self._member
         self._is_glancing = False
-        if (request, changes) != (member.health.to_confirm, member.ctx.board.changes):
+        if (request, changes) != (member.health.to_confirm, member.ctx.shared_state.changes):
             return
         now = Measured(reply.losses[0] if reply else math.nan, member.history.applied.progress)
         if not math.isfinite(now.loss) or self._is_above(now) or self.is_overstated(now):

@@ -30,7 +30,7 @@ class Evaluation:
         self._own = own
         self._rounds = rounds
         self._member = rounds.member
-        self._changes = ctx.board.changes
+        self._changes = ctx.shared_state.changes
         self._has_copy = True
         self._is_common = False
         self._may_keep_at: Seconds = -math.inf
@@ -40,7 +40,7 @@ class Evaluation:
     def start_if_due(self) -> list[Effect]:
         ctx = self._ctx
         is_due = self._own.is_due_in(ctx, REPORT_S)
-        changes = ctx.board.changes - self._member.kept_branches
+        changes = ctx.shared_state.changes - self._member.kept_branches
         if self._changes != changes:
             # The weights have been replaced, so the last loss and the best weights are out of date.
             self._changes = changes
@@ -60,7 +60,7 @@ class Evaluation:
         is_in_group = record is not None and len(record.members) > 1
         # Weights from an earlier visit are not the common model, nor are those trained beside a partner.
         is_apart = not is_in_group and any(map(ctx.is_working, ctx.scores.others))
-        self._is_common = is_shared or (ctx.board.is_current and not is_apart)
+        self._is_common = is_shared or (ctx.shared_state.is_current and not is_apart)
         if ctx.has_partners_with_other_data and tag != "last" and is_in_group:
             self._has_copy = True  # the local weights lean towards this member's data
             return [ReadShared(tag, SNAPSHOT), Evaluate(tag, (SNAPSHOT,))]

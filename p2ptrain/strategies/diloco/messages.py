@@ -481,7 +481,7 @@ class Objection(Struct, frozen=True, array_like=True, gc=False):
     loss: Number | None
 
 
-class HistoryVerdict(Message, frozen=True):
+class HistoryResult(Message, frozen=True):
     """The sender has tested this member's history, with this work.
 
     With an `objection`, anybody may send it: a member then measures for itself, and a server counts the

@@ -25,8 +25,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.comparison import Metrics
 from p2ptrain.coordination.decline import is_ruined, raised
-from p2ptrain.coordination.figures import Figure
 from p2ptrain.coordination.progress import LR_SCALE_MIN, Progress
 from p2ptrain.protocol.effects import Adopt, Effect, Note, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, Trained
@@ -199,7 +199,7 @@ class Recovery:
         member = self._member
         if self._rounds.forget_ordered_best():
             self._evaluation.forget_best()
-        changes = self._ctx.board.changes - member.kept_branches
+        changes = self._ctx.shared_state.changes - member.kept_branches
         if self._changes != changes:
             self._changes = changes
             self._alarm.forget_lowest()
@@ -228,7 +228,7 @@ class Recovery:
         """Whether the shared weights are spoilt on the data of each member. A newcomer's could explain it."""
         scores = self._ctx.scores
 
-        def has_risen_for(new: Figure, best: Figure) -> bool:
+        def has_risen_for(new: Metrics, best: Metrics) -> bool:
             good = Measured(best.loss, self._rounds.best_progress)
             return has_common_loss_risen(self._ctx.manifest, self._now(new.loss), good)
 
@@ -280,7 +280,7 @@ class Recovery:
         if not self.is_measuring:
             self.is_measuring = True
             best = self._own.keep.offer
-            measure(self._member, best, partial(self._on_measured, best, self._ctx.board.changes))
+            measure(self._member, best, partial(self._on_measured, best, self._ctx.shared_state.changes))
 
     def _on_measured(self, best: Offer | None, changes: int, found: Losses | None) -> None:
         """Pass the losses to the rule of the present state, unless they are out of date or the GPU errs."""
@@ -289,7 +289,7 @@ class Recovery:
         checked: list[PeerId] = []
         if not self._is_rechecking:
             checked, self._suspects = self._suspects, []
-        if changes != self._ctx.board.changes:  # the weights have been replaced anyway
+        if changes != self._ctx.shared_state.changes:  # the weights have been replaced anyway
             return
         if best != self._own.keep.offer:
             self._measure()

@@ -10,12 +10,12 @@ from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.strategies.diloco.config import Config
 from p2ptrain.strategies.diloco.evaluation import Evaluation
-from p2ptrain.strategies.diloco.gauges import Gauges
 from p2ptrain.strategies.diloco.history.engine import Engine
 from p2ptrain.strategies.diloco.memory import Memory, recall
 from p2ptrain.strategies.diloco.messages import Record
 from p2ptrain.strategies.diloco.recovery import Recovery
 from p2ptrain.strategies.diloco.result import Phase, Result
+from p2ptrain.strategies.diloco.stats import Stats
 from p2ptrain.strategies.diloco.steps import Steps
 from p2ptrain.strategies.diloco.turns import WAITING, Turns
 
@@ -28,16 +28,16 @@ class Run:
         self._ctx = ctx
         self._own = own
         self.rounds = Engine(ctx, config, ready, self._on_applied, best=lambda: own.keep.offer)
-        self._gauges = Gauges(self.rounds.member, ready, scales_batch=config.scale_batch)
+        self._stats = Stats(self.rounds.member, ready, scales_batch=config.scale_batch)
         self.rounds.start(memory.history)
-        self._steps = Steps(self.rounds.member, own, self._gauges, config, ready)
+        self._steps = Steps(self.rounds.member, own, self._stats, config, ready)
         self._evaluation = Evaluation(ctx, own, self.rounds)
         self._recovery = Recovery(own, self.rounds, self._evaluation, memory.setbacks)
         self._result = Result(ctx, own, self.rounds, self._evaluation)
         self._anchor = Anchor()
         self._changes = 0
         self._turns = Turns(ctx, ready.batch or 1, memory.turn or None)
-        self._ctx.board.awaits_turn = False
+        self._ctx.shared_state.awaits_turn = False
 
     def start(self) -> list[Effect]:
         return self.rounds.handle(None) + self._evaluation.start_if_due() + self._go_on()
@@ -53,7 +53,7 @@ class Run:
     def activity(self) -> str:
         if self._result.phase is Phase.CHOOSING:
             return "choosing the best result"
-        if self._ctx.board.awaits_turn and self._result.phase is Phase.TRAINING:
+        if self._ctx.shared_state.awaits_turn and self._result.phase is Phase.TRAINING:
             return WAITING
         return self.rounds.describe()
 
@@ -78,7 +78,7 @@ class Run:
         return effects + result.handle(event)
 
     def _on_applied(self, record: Record) -> None:
-        self._gauges.on_applied(record)
+        self._stats.on_applied(record)
         self._result.on_applied(record)
 
     def _on_trained(self, event: Trained) -> list[Effect]:
@@ -89,7 +89,7 @@ class Run:
         effects = self._recovery.on_trained(event, steps)
         if self._recovery.is_measuring or self._recovery.is_on_probation:
             return self.rounds.handle(None)
-        return effects or self._evaluation.start_if_due() or self._gauges.report_if_due(self._own)
+        return effects or self._evaluation.start_if_due() or self._stats.report_if_due(self._own)
 
     def _on_evaluated(self, event: Evaluated) -> list[Effect]:
         effects = self._evaluation.on_evaluated(event)
@@ -125,13 +125,13 @@ class Run:
         rounds = self.rounds
         member = rounds.member
         left = self._turns.steps_left(member.unix_time, self._own.samples)
-        had_waited = self._ctx.board.awaits_turn
-        self._ctx.board.awaits_turn = not left
-        changes = self._ctx.board.changes - member.kept_branches
-        if self._ctx.board.awaits_turn or changes != self._changes:
+        had_waited = self._ctx.shared_state.awaits_turn
+        self._ctx.shared_state.awaits_turn = not left
+        changes = self._ctx.shared_state.changes - member.kept_branches
+        if self._ctx.shared_state.awaits_turn or changes != self._changes:
             self._changes = changes
             self._anchor.drop()
-        if self._ctx.board.awaits_turn:
+        if self._ctx.shared_state.awaits_turn:
             return [] if had_waited else self._own.report()
         train = self._steps.request(rounds.record, member.rounds.effective_members)
         train = replace(train, steps=int(min(train.steps, left)))

@@ -9,9 +9,9 @@ from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco.config import Config
-from p2ptrain.strategies.diloco.gauges import Gauges
 from p2ptrain.strategies.diloco.messages import Record
 from p2ptrain.strategies.diloco.state.member import Member
+from p2ptrain.strategies.diloco.stats import Stats
 
 TRAIN_S: Seconds = 2.0
 """Steps are requested for this long at a time."""
@@ -27,12 +27,12 @@ class Steps:
     """
 
     def __init__(
-        self, member: Member, own: Progress, gauges: Gauges, config: Config, ready: TrainerReady
+        self, member: Member, own: Progress, stats: Stats, config: Config, ready: TrainerReady
     ) -> None:
         self._member = member
         self._ctx = member.ctx
         self._own = own
-        self._gauges = gauges
+        self._stats = stats
         self._config = config
         # A script cannot be told to take no steps, and the statistics of batch norm come only from steps.
         self._may_skip = not member.ctx.manifest.is_attached and ready.numbers <= ready.parameters
@@ -42,7 +42,7 @@ class Steps:
         """Return the next request. The learning rate is that for so many `members`."""
         own = self._own
         self.are_awaited = True
-        batch, step_s = self._gauges.begin(record)
+        batch, step_s = self._stats.begin(record)
         steps = max(1, min(round(TRAIN_S / step_s), 1000)) if step_s else 2
         train = replace(own.train(self._ctx, steps), round=own.step // ROUND_STEPS, batch=batch, members=1)
         if record is None:
@@ -60,7 +60,7 @@ class Steps:
         steps = event.step - self._own.step
         self.are_awaited = False
         self._own.update(event)
-        self._gauges.on_trained(event, record)
+        self._stats.on_trained(event, record)
         return steps
 
     def are_done(self, *, has_run_ended: bool) -> bool:

@@ -29,7 +29,7 @@ MESSAGES = (
     messages.Holders,
     messages.WorkClaim,
     messages.VerifyRequest,
-    messages.HistoryVerdict,
+    messages.HistoryResult,
     messages.LossRequest,
     messages.LossReport,
     Catalogue,

@@ -74,11 +74,11 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def examples(self, ctx: Context) -> int:
         """Return the number of validation examples for evaluating a mixture."""
-        return min(max(16, 4 * ctx.pacing.gauges.batch), 128)
+        return min(max(16, 4 * ctx.pacing.stats.batch), 128)
 
     def quick_examples(self, ctx: Context) -> int:
         """Return that number for a partner with a good record. Serious harm shows on a quarter of a batch."""
-        few = (ctx.pacing.gauges.batch // 4 or 1) if ctx.manifest.has_comparable_losses else 128
+        few = (ctx.pacing.stats.batch // 4 or 1) if ctx.manifest.has_comparable_losses else 128
         return min(few, self.examples(ctx))
 
     def compared_examples(self, ctx: Context) -> int:

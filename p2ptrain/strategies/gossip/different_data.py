@@ -103,7 +103,7 @@ class DifferentData:
             return []
         self.has_mixed = True
         self._mixed_at = step
-        ctx.pacing.gauges.on_merged(meeting.fragments)
+        ctx.pacing.stats.on_merged(meeting.fragments)
         ctx.pacing.outcomes.on_merged()
         effects = self._averaging.move(meeting, scale)
         if gives_way(meeting):
@@ -125,7 +125,7 @@ class DifferentData:
 
     def _is_score_due(self, ctx: Context, every_s: Seconds) -> bool:
         own = self._own
-        steps, step_s = ctx.manifest.steps, ctx.pacing.gauges.step_s or math.inf
+        steps, step_s = ctx.manifest.steps, ctx.pacing.stats.step_s or math.inf
         is_quick = 0 < steps * step_s < QUICK_RUN_S and own.measures_quickly
         is_due = own.is_due_in(ctx, every_s) or not ctx.scores.has_mixed
         return is_due or (is_quick and steps <= SCORES_MIN * (own.step - self._scored_at))
@@ -137,7 +137,7 @@ class DifferentData:
 
     def steps(self, ctx: Context, wanted: int, exchange_s: Seconds) -> int:
         """Return how many of the `wanted` steps to take now; 0 to wait for an exchange."""
-        step, step_s = self._own.step, ctx.pacing.gauges.step_s
+        step, step_s = self._own.step, ctx.pacing.stats.step_s
         if ctx.manifest.is_attached or not step_s or not any(map(ctx.is_working, ctx.partners())):
             self._waits_since = None
             return wanted

@@ -13,7 +13,7 @@ from p2ptrain.protocol.types import PeerId, Seconds
 
 def is_late(ctx: Context, exchange_s: Seconds) -> bool:
     """Return whether whole weights arrive late, if exchanging them takes this long."""
-    shortest_s = max(TEXT_APART * ctx.pacing.gauges.step_s, OWN_DATA_S)
+    shortest_s = max(TEXT_APART * ctx.pacing.stats.step_s, OWN_DATA_S)
     return ctx.manifest.traits.pretrains and exchange_s >= LATE_INTERVALS * shortest_s
 
 

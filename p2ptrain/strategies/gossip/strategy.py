@@ -7,12 +7,11 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.averaging_rule import TEXT_APART
-from p2ptrain.coordination.board import LastAverage
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.exchange_timer import ExchangeTimer
-from p2ptrain.coordination.outcomes import Outcome
+from p2ptrain.coordination.outcomes import ExchangeResult
 from p2ptrain.coordination.outer_step import SlowWeights
 from p2ptrain.coordination.pair_exchange import (
     DOWNLOAD_FAILED,
@@ -28,6 +27,7 @@ from p2ptrain.coordination.pair_exchange import (
 )
 from p2ptrain.coordination.pairing import PairSchedule
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.shared_state import LastAverage
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
 from p2ptrain.protocol.manifest import AUTO
@@ -40,17 +40,17 @@ from p2ptrain.strategies.gossip.different_data import DifferentData
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.lineage import Youth, is_junior
 from p2ptrain.strategies.gossip.memory import Memory
+from p2ptrain.strategies.gossip.mixing_policy import MixingPolicy
 from p2ptrain.strategies.gossip.race.hint import RateHint
 from p2ptrain.strategies.gossip.race.opening import Opening
-from p2ptrain.strategies.gossip.race.team import Standing
-from p2ptrain.strategies.gossip.verdict import Verdict
+from p2ptrain.strategies.gossip.race.team import RaceRank
 
 FAILURES_MAX = 3
 """Failures before trying another partner. After twice as many the node waits for the next round (guess)."""
 
 _POLL_S = 0.5
 
-MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Receipt, Standing)
+MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Receipt, RaceRank)
 
 
 def build(config: Config) -> Strategy | Opening:
@@ -74,7 +74,7 @@ class Strategy:
         age = Staleness(AHEAD_ROUNDS * config.round_steps)
         slow = SlowWeights(config.outer, config.b, config.g)
         self._averaging = Averaging(slow, age, config.fragments, config.exchanges)
-        self._verdict, self._ending = Verdict(config, self._averaging), Ending(config)
+        self._policy, self._ending = MixingPolicy(config, self._averaging), Ending(config)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         manifest, averaging = ctx.manifest, self._averaging
@@ -130,7 +130,7 @@ class Strategy:
         if caught is not None:
             if not isinstance(event, inputs.Evaluated):
                 return caught
-            ctx.pacing.gauges.on_one_off(event.seconds)
+            ctx.pacing.stats.on_one_off(event.seconds)
             if caught and ctx.count.is_reached and self._catch_up.is_final:
                 self._ending.has_result = self._has_averaged = True
             return [*caught, *self._jump(ctx, self._catch_up.age)] if caught else []
@@ -173,7 +173,7 @@ class Strategy:
             case Busy() if self._exchange.is_with(sender, message.number):
                 return self._on_busy(ctx, sender, message)
             case Receipt() if (lent_s := ctx.take_back(sender, message.blob)) is not None:
-                ctx.pacing.outcomes.on_receipt(Outcome(message.outcome))
+                ctx.pacing.outcomes.on_receipt(ExchangeResult(message.outcome))
                 if self._timing is not None:
                     self._timing.on_uploaded(sender, lent_s)
                 return []
@@ -297,7 +297,7 @@ class Strategy:
 
     def _request(self, ctx: Context, partner: PeerId, turn: int) -> list[Effect]:
         meeting = Meeting(partner, self._exchange.next_number, turn, True, ctx.now)
-        if self._is_paced and not self._verdict.needs_whole(ctx):
+        if self._is_paced and not self._policy.needs_whole(ctx):
             meeting.is_fragment = slow_line.asks_fragment(ctx, partner, self._exchange.usual_s)
         return self._meet(ctx, meeting)
 
@@ -328,7 +328,7 @@ class Strategy:
         paces = self._exchange.meeting is None and self._phase is Phase.RUN
         if paces and self._timing and (wait_s := self._timing.wait_s(ctx, sender)):
             return [Send(sender, Busy(swap.number, wait_s))]
-        if kind is RequestKind.NEW and swap.is_fragment and self._is_paced and self._verdict.needs_whole(ctx):
+        if kind is RequestKind.NEW and swap.is_fragment and self._is_paced and self._policy.needs_whole(ctx):
             return self._request(ctx, sender, swap.turn)  # the requests cross, and this one wins
         if kind is RequestKind.NEW or not self._averaging.has_same_snapshot(before, self._exchange.turn):
             return self._meet(ctx, request)
@@ -381,7 +381,7 @@ class Strategy:
         meeting.share = ratio / (1 + ratio)
         if self._different is not None:
             return self._averaging.measure_way(self._exchange.tag("mix"), meeting, different_data.EXAMPLES)
-        return self._verdict.measure(ctx, self._exchange.tag("mix"), meeting, self._own.step, quick=quick)
+        return self._policy.measure(ctx, self._exchange.tag("mix"), meeting, self._own.step, quick=quick)
 
     def _on_mixture(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         """Move towards an accepted mixture. If it is rejected, consider adopting the partner's weights."""
@@ -395,15 +395,15 @@ class Strategy:
         step, examples = self._own.step, self._config.examples(ctx)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
         is_young = self._is_paced and self._youth.lasts(ctx, step - self._own.discarded, meeting.age)
-        accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young)
+        accepted = self._policy.accepts(ctx, meeting, event, is_young=is_young)
         # The final exchanges converge, so their effect says nothing, unless it keeps the models apart.
         if self._phase is Phase.RUN or (ctx.manifest.has_own_data and not accepted):
             ctx.pacing.outcomes.on_judged(meeting.partner, step, event.losses, is_used=accepted)
         if is_first or not accepted:
-            ctx.pacing.gauges.on_one_off(event.seconds)
+            ctx.pacing.stats.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
         if not accepted:
-            if self._timing and self._is_paced and self._verdict.avoids(ctx, meeting):
+            if self._timing and self._is_paced and self._policy.avoids(ctx, meeting):
                 self._timing.on_refused(ctx, meeting)
             notes, check = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):
@@ -414,7 +414,7 @@ class Strategy:
                 check = self._catch_up.measure(meeting.theirs, examples, meeting.their_age, like)
             return [*notes, *check, *self._end(ctx)]
         share, replies = averaging.usual_share(meeting, event), list[Effect]()
-        if self._phase is not Phase.RUN and self._verdict.spoils_result(ctx, meeting, event):
+        if self._phase is not Phase.RUN and self._policy.spoils_result(ctx, meeting, event):
             share = 0.0
         # With own texts, half-trained weights would be refused, so a smaller lead is worth adopting.
         ahead = averaging.age.at(step) + TEXT_APART if ctx.manifest.traits.pretrains else self._far_ahead
@@ -422,9 +422,9 @@ class Strategy:
         if may_adopt and self._timing is not None and meeting.their_age >= ahead:
             replies += self._catch_up.measure(meeting.theirs, examples, meeting.their_age)
         self._catch_up.may_join, self._has_averaged = False, True
-        ctx.pacing.gauges.on_merged(meeting.fragments)
+        ctx.pacing.stats.on_merged(meeting.fragments)
         ctx.pacing.outcomes.on_merged()
-        ctx.board.average = LastAverage(ctx.now, meeting.partner, event.losses[0], event.losses[-1])
+        ctx.shared_state.average = LastAverage(ctx.now, meeting.partner, event.losses[0], event.losses[-1])
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
         return [*averaging.move(meeting, share), note, *replies, *self._end(ctx, succeeded=True)]
 
@@ -437,7 +437,9 @@ class Strategy:
         fields = {"peer": short(meeting.partner), "loss": event.losses[-1]}
         effects: list[Effect] = [Note("averaged" if is_used else "refused", fields)]
         if is_used:
-            ctx.board.average = LastAverage(ctx.now, meeting.partner, event.losses[0], event.losses[-1])
+            ctx.shared_state.average = LastAverage(
+                ctx.now, meeting.partner, event.losses[0], event.losses[-1]
+            )
         if not trains and ctx.scores.has_mixed and ctx.still_trains(meeting.partner):
             scale = 0.0  # or the partner's last steps would draw both to its data
         self._has_averaged |= is_used
@@ -455,7 +457,7 @@ class Strategy:
         ctx.pacing.budget.spend(ctx.now, meeting.mine_bytes)
         if succeeded and self._phase is Phase.CONSENSUS:
             self._ending.on_averaged(meeting.partner, self._own.keep.offer)
-        sent = receipt(meeting, Outcome.USED if succeeded else Outcome.REFUSED)
+        sent = receipt(meeting, ExchangeResult.USED if succeeded else ExchangeResult.REFUSED)
         if self._timing is not None and self._phase is Phase.RUN:
             self._timing.on_met(ctx, meeting)
             self._turns.begin(self._timing.turn, 0)
@@ -473,7 +475,7 @@ class Strategy:
         note = Note("exchange_failed", {"peer": short(meeting.partner), "reason": why})
         again = self._turns.fail() <= 2 * FAILURES_MAX or self._phase is Phase.CONSENSUS
         wait_s = ctx.rng.uniform(0.25, 0.75) * self._exchange.usual_s / meeting.fragments
-        sent = receipt(meeting, Outcome.NOT_RECEIVED) if why == DOWNLOAD_FAILED else []
+        sent = receipt(meeting, ExchangeResult.NOT_RECEIVED) if why == DOWNLOAD_FAILED else []
         return [note, *sent, *([SetTimer("turn", wait_s)] if again else [])]
 
     # -- finishing ---------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Config, Lead, Result
-from p2ptrain.strategies.layerwise.rounds import BlockRounds, BlockScheduler, RoundStage
+from p2ptrain.strategies.layerwise.rounds import BlockRounds, BlockScheduler, RoundPhase
 
 PATIENCE_S = 10.0
 """A coordinator is replaced after this much silence, or twice the usual wait (guess)."""
@@ -102,7 +102,7 @@ class BlockCoordinator:
         rounds = self._rounds
         if rounds is not None and rounds.is_lost:
             self.close()
-        elif rounds is not None and rounds.stage is RoundStage.OVER:
+        elif rounds is not None and rounds.stage is RoundPhase.OVER:
             left, ended, self._finished = self._workers(ctx), self._finished, {}
             return [*effects, *rounds.begin(ctx, left, ended)] if left or ended else effects
         return effects

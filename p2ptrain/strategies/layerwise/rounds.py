@@ -21,7 +21,7 @@ from p2ptrain.coordination.layer_blocks import (
     Block,
     BlockMerge,
     BlockUpdate,
-    MergeVerdict,
+    MergeResult,
     balanced,
     step_share,
 )
@@ -200,7 +200,7 @@ class BlockScheduler:
         return min(range(count), key=lambda block: (held[block], (block - shift) % count))
 
 
-class RoundStage(Enum):
+class RoundPhase(Enum):
     OVER = auto()
     WORK = auto()
     JUDGE = auto()
@@ -227,7 +227,7 @@ class BlockRounds:
         election: LeaderElection,
         newest: RoundWeights,
     ) -> None:
-        self.stage = RoundStage.OVER
+        self.stage = RoundPhase.OVER
         self.newest = newest
         self.is_lost = False
         self._config, self._tag, self._layers, self._scheduler = config, tag, layers, scheduler
@@ -245,14 +245,14 @@ class BlockRounds:
         self._backups, self._requested = [], []
         self._scheduler.begin(ctx.now, self.newest.number, list(left))
         effects = [*self._merge.begin(), *map(self.order, ended)]
-        self.stage = RoundStage.WORK if left else RoundStage.OVER
+        self.stage = RoundPhase.WORK if left else RoundPhase.OVER
         for peer in left:
             effects += self.assign(ctx, peer, left[peer])
         return effects
 
     def assign(self, ctx: Context, peer: PeerId, left: int) -> list[Effect]:
         """Send or resend a worker's assignment."""
-        if self.stage is not RoundStage.WORK or left <= 0 or self._scheduler.has(peer):
+        if self.stage is not RoundPhase.WORK or left <= 0 or self._scheduler.has(peer):
             return []
         return [self.order(peer, *self._scheduler.assign(peer, ctx.now, left))]
 
@@ -263,7 +263,7 @@ class BlockRounds:
 
     def on_result(self, ctx: Context, part: BlockUpdate, seconds: float) -> list[Effect]:
         """Handle a block that was trained from the current weights in `seconds`."""
-        if self.stage is not RoundStage.WORK or self._scheduler.has(part.author):
+        if self.stage is not RoundPhase.WORK or self._scheduler.has(part.author):
             return []
         self._scheduler.on_result(part.author, ctx.now, part.steps, seconds)
         if part.author == ctx.me:
@@ -280,13 +280,13 @@ class BlockRounds:
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
             case Fetched(blob=blob) if download := self._downloads.complete(blob):
-                joined = self._merge.add(download.what) if self.stage is RoundStage.WORK else []
+                joined = self._merge.add(download.what) if self.stage is RoundPhase.WORK else []
                 return [*joined, *self._downloads.go_on(ctx), *self._try_merge(ctx)]
             case FetchFailed(blob=blob) if lost := self._downloads.fail(ctx, blob):
                 return [*self._use_backup(ctx, lost.what), *self._try_merge(ctx)]
             case Evaluated() | LearnFailed() if event.tag.startswith(f"{self._name}:"):
                 return self._on_trainer_reply(ctx, event)
-            case Published() if event.tag == self._name and self.stage is RoundStage.WRITE:
+            case Published() if event.tag == self._name and self.stage is RoundPhase.WRITE:
                 assert self._merge.verdict is not None
                 self._end(offer_of(event, self._merge.verdict.loss))
             case LearnFailed() if event.tag == self._name:
@@ -317,7 +317,7 @@ class BlockRounds:
         return []
 
     def _try_merge(self, ctx: Context) -> list[Effect]:
-        if self.stage is not RoundStage.WORK:
+        if self.stage is not RoundPhase.WORK:
             return []
         merge, barrier = self._merge, self._scheduler.barrier
         needs_late_ones = not merge.parts and any(map(ctx.is_available, barrier.pending))
@@ -325,21 +325,21 @@ class BlockRounds:
         if not barrier.is_due(ctx.now, ctx.is_available, merge.covered, is_busy=is_busy):
             return []
         if not merge.parts:
-            self.stage = RoundStage.OVER
+            self.stage = RoundPhase.OVER
             return [Note("round_empty", {"round": self.newest.number})]
-        self.stage = RoundStage.JUDGE
+        self.stage = RoundPhase.JUDGE
         self._downloads.clear()
         return merge.judge()
 
     def _on_trainer_reply(self, ctx: Context, event: Evaluated | LearnFailed) -> list[Effect]:
-        if self.stage is not RoundStage.JUDGE:
+        if self.stage is not RoundPhase.JUDGE:
             return []
         effects = self._merge.answer(event)
         self.is_lost = self._merge.is_lost
         verdict = self._merge.verdict
         return effects if verdict is None else [*effects, *self._conclude(ctx, verdict)]
 
-    def _conclude(self, ctx: Context, verdict: MergeVerdict) -> list[Effect]:
+    def _conclude(self, ctx: Context, verdict: MergeResult) -> list[Effect]:
         fields = {
             "round": self.newest.number,
             "parts": len(self._merge.parts),
@@ -354,8 +354,8 @@ class BlockRounds:
         if verdict.share == 0:
             self._end(self.newest.offer)
             return [*effects, Note("join_refused", {"blamed": [short(peer) for peer, *_ in verdict.false]})]
-        self.stage = RoundStage.WRITE
+        self.stage = RoundPhase.WRITE
         return [*effects, Publish(self._name, JOINT)]
 
     def _end(self, weights: Offer) -> None:
-        self.stage, self.newest = RoundStage.OVER, RoundWeights(self.newest.number + 1, weights)
+        self.stage, self.newest = RoundPhase.OVER, RoundWeights(self.newest.number + 1, weights)

@@ -10,7 +10,7 @@ strategy; see `coordination/outer.py`.
 
     pool.py       what follows from the members' entries: the models, the weights to tune on, the result
     keeper.py     does whatever this member still owes to that, one request at a time
-    lessons.py    the keeper of an adapter, which also trains it
+    local_rounds.py    the keeper of an adapter, which also trains it
 
 It sends `Summarise` and `Solve` to the trainer, and its own entry to the daemon with `Declare`. The daemon
 exchanges entries, as a server must too, and hands them in as `Pooled`.

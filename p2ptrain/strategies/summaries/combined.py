@@ -4,7 +4,7 @@ from p2ptrain.coordination.chat_steps import ChatsView
 from p2ptrain.protocol.effects import TRAIN_TAG, Effect, SendReport
 from p2ptrain.protocol.messages import Report
 from p2ptrain.strategies.summaries.keeper import TAG
-from p2ptrain.strategies.summaries.lessons import AdapterKeeper
+from p2ptrain.strategies.summaries.local_rounds import AdapterKeeper
 from p2ptrain.strategies.summaries.solved import SolvedHead
 
 
@@ -20,7 +20,7 @@ class CombinedAdapters(SolvedHead):
         return ChatsView(self._keeper.is_memorised, self._ctx.result.unseen)
 
     def _report(self) -> list[Effect]:
-        """Report the combined adapter, unless a lesson reports its own weights."""
+        """Report the combined adapter, unless a local round reports its own weights."""
         run, best = self._run, self._ctx.result.best
         if best is None or self._keeper.is_learning:
             return []

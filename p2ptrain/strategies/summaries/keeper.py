@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.comparison import Metrics, metrics_of
 from p2ptrain.coordination.contract import Context, fetch_s
-from p2ptrain.coordination.figures import Figure, figure_of
 from p2ptrain.coordination.result import Best, Solution
 from p2ptrain.membership.blob_index import BlobIndex
 from p2ptrain.protocol import inputs
@@ -27,10 +27,10 @@ from p2ptrain.protocol.effects import (
     Solve,
     Summarise,
 )
-from p2ptrain.protocol.messages import Offer, Piece, Verdict
+from p2ptrain.protocol.messages import Offer, PeerEvaluation, Piece
 from p2ptrain.protocol.summaries import Entry, Tuned
 from p2ptrain.protocol.types import SOLVED, BlobId, PeerId, Seconds, plural, short
-from p2ptrain.strategies.summaries.pool import Model, Pool, verdict_in
+from p2ptrain.strategies.summaries.pool import Model, Pool, evaluation_in
 
 TAG = "node:head"
 POLL_S: Seconds = 1.0
@@ -178,10 +178,10 @@ class HeadKeeper:
 
     def _scoring(self, model: Model) -> Callable[[], list[Effect]] | None:
         """Return what is missing if this member owes a verdict on a model, or that is the result."""
-        verdict = verdict_in(self._own, model)
+        verdict = evaluation_in(self._own, model)
         owes = self._own.author in self.pool.authors and (verdict is None or verdict.weights != model.name)
         if (best := self._held(model)) is not None:
-            return partial(self._declare_verdict, model, best.figure) if owes else None
+            return partial(self._declare_evaluation, model, best.metrics) if owes else None
         is_needed = owes or model == self.pool.result
         return self._with(model.weights, partial(self._solve, model)) if is_needed else None
 
@@ -237,8 +237,8 @@ class HeadKeeper:
         self._take_stock()
         return [Declare(self._own), SetTimer(TAG, 0.0)]
 
-    def _declare_verdict(self, model: Model, figure: Figure) -> list[Effect]:
-        verdict = Verdict(model.name, figure.loss, figure.accuracy)
+    def _declare_evaluation(self, model: Model, metrics: Metrics) -> list[Effect]:
+        verdict = PeerEvaluation(model.name, metrics.loss, metrics.accuracy)
         if model.weights is None or self._own.tuned is None:
             return self._declare(verdict=verdict)
         return self._declare(tuned=replace(self._own.tuned, verdict=verdict))
@@ -280,10 +280,10 @@ class HeadKeeper:
             return self._ask(doing, Evaluate(TAG, (SOLVED,)), on_evaluated)
 
         def on_evaluated(event: inputs.Evaluated) -> list[Effect]:
-            figure = self._figure_of(event)
-            if not math.isfinite(figure.loss):  # a verdict must be finite, and this one must lose
-                figure = Figure(1e9, 0.0)
-            return self._ask(doing, Publish(TAG, SOLVED, codec="f32"), partial(self._keep, model, figure))
+            metrics = self._metrics_of(event)
+            if not math.isfinite(metrics.loss):  # a verdict must be finite, and this one must lose
+                metrics = Metrics(1e9, 0.0)
+            return self._ask(doing, Publish(TAG, SOLVED, codec="f32"), partial(self._keep, model, metrics))
 
         weights = model.weights.blob if model.weights else None
         return self._ask(doing, Solve(TAG, model.summaries, SOLVED, weights), on_solved)
@@ -291,18 +291,18 @@ class HeadKeeper:
     def _solving(self, model: Model) -> str:
         return f"solving the head from {plural(len(model.summaries), 'member')}"
 
-    def _figure_of(self, event: inputs.Evaluated) -> Figure:
-        return figure_of(event)
+    def _metrics_of(self, event: inputs.Evaluated) -> Metrics:
+        return metrics_of(event)
 
     def _steps_in(self, model: Model) -> int:
         proposal = self.pool.proposal
         return proposal.rank[1] if model.weights and proposal and proposal.rank else 0
 
-    def _keep(self, model: Model, figure: Figure, event: inputs.Published) -> list[Effect]:
+    def _keep(self, model: Model, metrics: Metrics, event: inputs.Published) -> list[Effect]:
         work = self._steps_in(model)
-        offer = Offer(event.blob, event.size_bytes, figure.loss)
-        self._measured[model.name] = Best(offer, figure.accuracy, work, work)
-        fields = {"members": len(self.pool.authors), "loss": figure.loss, "accuracy": figure.accuracy}
+        offer = Offer(event.blob, event.size_bytes, metrics.loss)
+        self._measured[model.name] = Best(offer, metrics.accuracy, work, work)
+        fields = {"members": len(self.pool.authors), "loss": metrics.loss, "accuracy": metrics.accuracy}
         return [Note("solved", fields)]
 
     # -- the result ------------------------------------------------------------------------------------
@@ -320,7 +320,7 @@ class HeadKeeper:
         if best is None and pool.authors:
             return []
         if best is not None:
-            verdicts = {peer: one for peer, one in pool.figures(model).items() if peer != ctx.me}
+            verdicts = {peer: one for peer, one in pool.peer_metrics(model).items() if peer != ctx.me}
             overall = pool.overall(model) if len(pool.authors) > 1 else None
             own = self._own.summary.blob if self._own.summary else None
             solution = Solution(model.name, pool.base.name, len(pool.authors), own)

@@ -3,10 +3,10 @@
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from p2ptrain.coordination import figures as coordination_figures
+from p2ptrain.coordination import comparison
+from p2ptrain.coordination.comparison import Metrics, PeerMetrics
 from p2ptrain.coordination.different_data.scores import Overall, weights_of
-from p2ptrain.coordination.figures import Figure, Figures
-from p2ptrain.protocol.messages import Piece, Verdict
+from p2ptrain.protocol.messages import PeerEvaluation, Piece
 from p2ptrain.protocol.summaries import Entry, Tuned, blobs_of, name_of
 from p2ptrain.protocol.types import BlobId, PeerId
 
@@ -57,28 +57,30 @@ class Pool:
             return None
         return Model(blobs_of(summaries), proposal.weights)
 
-    def figures(self, model: Model) -> Figures:
+    def peer_metrics(self, model: Model) -> PeerMetrics:
         """Return what the authors have measured for a model on their held-out examples."""
         name = model.name
-        given = {peer: verdict_in(one, model) for peer, one in self.authors.items()}
+        given = {peer: evaluation_in(one, model) for peer, one in self.authors.items()}
         return {
-            peer: Figure(one.loss, one.accuracy) for peer, one in given.items() if one and one.weights == name
+            peer: Metrics(one.loss, one.accuracy)
+            for peer, one in given.items()
+            if one and one.weights == name
         }
 
     def overall(self, model: Model) -> Overall | None:
-        if not (figures := self.figures(model)):
+        if not (peer_metrics := self.peer_metrics(model)):
             return None
-        mean = coordination_figures.mean(
-            figures, weights_of({peer: one.examples for peer, one in self.authors.items()})
+        mean = comparison.mean(
+            peer_metrics, weights_of({peer: one.examples for peer, one in self.authors.items()})
         )
-        return Overall(mean.loss, mean.accuracy, len(figures), 0, len(self.authors) - len(figures))
+        return Overall(mean.loss, mean.accuracy, len(peer_metrics), 0, len(self.authors) - len(peer_metrics))
 
     def lacking(self) -> list[PeerId]:
         """Return the authors without whom the tuned model cannot be compared with the base, sorted."""
         tuned, agreeing = self.tuned, self.agreeing()
         if tuned is not None:
-            on_base = self.figures(self.base)
-            done = [peer for peer in self.figures(tuned) if peer in on_base]
+            on_base = self.peer_metrics(self.base)
+            done = [peer for peer in self.peer_metrics(tuned) if peer in on_base]
         elif len(agreeing) == len(self.authors):
             done = [peer for peer, one in agreeing.items() if one.summary]
         else:
@@ -100,7 +102,7 @@ class Pool:
         return max(self.base, tuned, key=merit)
 
 
-def verdict_in(entry: Entry, model: Model) -> Verdict | None:
+def evaluation_in(entry: Entry, model: Model) -> PeerEvaluation | None:
     """Return an entry's last verdict on that kind of model. It may be on other summaries."""
     if model.weights is None:
         return entry.verdict

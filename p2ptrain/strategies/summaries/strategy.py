@@ -6,7 +6,7 @@ from p2ptrain.membership.blob_index import BlobIndex
 from p2ptrain.protocol.traits import Summaries
 from p2ptrain.strategies.summaries.combined import CombinedAdapters
 from p2ptrain.strategies.summaries.keeper import HeadKeeper
-from p2ptrain.strategies.summaries.lessons import AdapterKeeper
+from p2ptrain.strategies.summaries.local_rounds import AdapterKeeper
 from p2ptrain.strategies.summaries.solved import SolvedHead
 from p2ptrain.strategies.summaries.spare import SpareSummary
 

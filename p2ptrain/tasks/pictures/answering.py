@@ -60,7 +60,7 @@ def predict(net: nn.Module, cfg: Config, source: Path) -> Iterator[list[Any]]:
 
 def pictures_in(sources: Sequence[Path]) -> dict[str, Path]:
     """Return these files and the pictures in these folders, by the names that their rows get."""
-    account, found = ReadingReport(), {}
+    report, found = ReadingReport(), {}
     for source in sources:
         for file in walk(source):
             base = source if source.is_dir() else source.parent
@@ -68,13 +68,13 @@ def pictures_in(sources: Sequence[Path]) -> dict[str, Path]:
             if file == source or file.suffix.lower() in images.SUFFIXES:
                 found[name] = file
             else:
-                account.leave_out("file", "not a picture", name)
-    account.show()
+                report.leave_out("file", "not a picture", name)
+    report.show()
     return found
 
 
 def answers(net: nn.Module, cfg: Config, pictures: dict[str, Path], known: Known | None) -> Iterator[Answer]:
-    account, side, cut, names = ReadingReport(), side_of(cfg), cut_of(cfg), cfg.names
+    report, side, cut, names = ReadingReport(), side_of(cfg), cut_of(cfg), cfg.names
     with activity.doing("pictures", len(pictures)) as progress:
         for some in batched(pictures, max(1, PIXELS_AT_ONCE // side**2), strict=False):
             found, squares = dict[str, Answer](), dict[str, Tensor]()
@@ -82,7 +82,7 @@ def answers(net: nn.Module, cfg: Config, pictures: dict[str, Path], known: Known
                 try:
                     squares[name] = load_square(pictures[name], side, cut)
                 except ConfigError as error:
-                    account.note("file", "unreadable, so without a prediction", name)
+                    report.note("file", "unreadable, so without a prediction", name)
                     found[name] = Answer(name, "", "", error.message)
                 progress.done += 1
             if squares:
@@ -93,7 +93,7 @@ def answers(net: nn.Module, cfg: Config, pictures: dict[str, Path], known: Known
                 ):
                     found[name] = Answer(name, names[best], round(share, 4), NONE_OF_THESE * is_stranger)
             yield from (found[name] for name in some)
-    account.show()
+    report.show()
 
 
 def _judge(

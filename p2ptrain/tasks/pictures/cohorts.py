@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
-from p2ptrain.data import company
+from p2ptrain.data import other_members
 from p2ptrain.data.sources.ledger import Ledger
 from p2ptrain.data.sources.splits import TRAIN
 
@@ -55,7 +55,7 @@ def _by_class(pictures: Iterable[int], classes: Mapping[int, int], least: int) -
 
 def so_far(ledger: Ledger | None) -> list[Cohort]:
     """While a founder is alone, no summary has left."""
-    return (ledger.read().cohorts or []) if ledger and not company.is_alone() else []
+    return (ledger.read().cohorts or []) if ledger and not other_members.is_alone() else []
 
 
 def store(ledger: Ledger | None, cohorts: list[Cohort]) -> None:

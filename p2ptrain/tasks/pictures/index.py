@@ -97,7 +97,7 @@ class Listing(NamedTuple):
         return np.array([self.headers[one].key for one in self.names], np.int64)
 
 
-def list_pictures(root: Path, paths: Sequence[Path], rules: Rules, account: ReadingReport) -> Listing:
+def list_pictures(root: Path, paths: Sequence[Path], rules: Rules, report: ReadingReport) -> Listing:
     """Raises ConfigError if the layout is unclear."""
     cached, depth = Headers(root), len(root.parts)
     names, headers, spelt = dict[Path, str](), dict[Path, Header](), dict[str, str]()
@@ -109,12 +109,12 @@ def list_pictures(root: Path, paths: Sequence[Path], rules: Rules, account: Read
     with doing("checking the pictures", len(paths)) as activity:
         for activity.done, file in enumerate(paths):
             if isinstance(header := _header(file, folders, given, cached, rules), str):
-                account.leave_out("file", header, "/".join(file.parts[depth:]))
+                report.leave_out("file", header, "/".join(file.parts[depth:]))
                 continue
             headers[file], name = header, _class_name(folders[file][0])
             names[file] = spelt.setdefault(name.casefold(), name)
             if len(folders[file]) > 1:
-                account.note("file", "in a subfolder, which is no class", "/".join(file.parts[depth:]))
+                report.note("file", "in a subfolder, which is no class", "/".join(file.parts[depth:]))
     cached.save()
     return Listing(names, given, headers, folders)
 
@@ -127,10 +127,10 @@ def _class_name(folder: str) -> str:
 @lru_cache(maxsize=2)
 def _build_index(root: Path, walked: tuple[str, ...], rules: Rules) -> Album:
     paths = list(map(Path, walked))
-    names, given, headers, folders = listing = list_pictures(root, paths, rules, account := ReadingReport())
+    names, given, headers, folders = listing = list_pictures(root, paths, rules, report := ReadingReport())
 
     def leave_out(file: Path, reason: str) -> None:
-        account.leave_out("file", reason, file.relative_to(root).as_posix())
+        report.leave_out("file", reason, file.relative_to(root).as_posix())
 
     trained = {name for file, name in names.items() if given.get(file, TRAIN) == TRAIN}
     for file in [file for file, name in names.items() if name not in trained]:
@@ -147,7 +147,7 @@ def _build_index(root: Path, walked: tuple[str, ...], rules: Rules) -> Album:
         division = _divided(root, shots, lasting, singly, named, rules)
     found = division.splits
     for at in repeated:
-        account.note("file", splits.REPEATED, used[at].relative_to(root).as_posix())
+        report.note("file", splits.REPEATED, used[at].relative_to(root).as_posix())
     for file, split, before in zip(used, found.tolist(), singly.tolist(), strict=True):
         if split == splits.LEFT_OUT:
             leave_out(file, splits.LEAKED if before == splits.LEFT_OUT else splits.DOUBTFUL)
@@ -156,9 +156,9 @@ def _build_index(root: Path, walked: tuple[str, ...], rules: Rules) -> Album:
     if len(index) < IMAGES_MIN or len({split for *_, split in index}) < len(splits.SPLITS):
         raise ConfigError(
             f"{root} has {len(index)} images in class folders, but needs {IMAGES_MIN}, with 3 in one class",
-            "; ".join([*account.lines()[:2], LAYOUT_HINT]),
+            "; ".join([*report.lines()[:2], LAYOUT_HINT]),
         )
-    account.show(f"read {len(paths):,} files: {splits.summary(found)}")
+    report.show(f"read {len(paths):,} files: {splits.summary(found)}")
     if division.groups and not rules.is_whole:
         notify(f"  {described(division.groups)}")
     groups = dict(zip(used, division.groups.numbers.tolist(), strict=True)) if division.groups else {}

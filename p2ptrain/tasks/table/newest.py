@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.tasks.table.own_model import CLEAR_ERRORS, CLEAR_SHARE
 from p2ptrain.trainer import scoring
-from p2ptrain.trainer.at_home import Outcome, personal
+from p2ptrain.trainer.at_home import HomeTraining, personal
 from p2ptrain.trainer.data.loader import BatchLoader, Selection, Splits
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import Task
@@ -49,7 +49,7 @@ def has_drifted(model: TrainedModel, splits: Splits) -> bool:
     return float(new.mean() - old.mean()) > max(CLEAR_ERRORS * error, CLEAR_SHARE * float(new.mean()))
 
 
-def with_newest(task: Task, cfg: Any, setup: Setup, splits: Splits, weights: Tensor) -> Outcome:
+def with_newest(task: Task, cfg: Any, setup: Setup, splits: Splits, weights: Tensor) -> HomeTraining:
     """Train on from these weights, on its test rows too. Some of those choose the step."""
 
     def selection(*parts: Any) -> Selection:

@@ -16,7 +16,7 @@ def show(
     schema: TableSchema,
     left_out: list[str],
     rows: Rows,
-    account: ReadingReport,
+    report: ReadingReport,
     division: Division,
     time: str,
 ) -> None:
@@ -34,7 +34,7 @@ def show(
         notify(f"  groups:     {described(division.groups)}")
     if division.is_by_time:
         notify(f"  tested:     the newest rows by `{time}`; `--set time=none` ends that")
-    account.show()
+    report.show()
     for caveat in division.caveats:
         notify(caveat)
     _show_example(schema, rows[0])

@@ -31,7 +31,7 @@ PROBES, SURE, KEPT_SHARE = 8192, 0.8, 0.5
 """Of the made-up rows for which the common model is so sure of a rare class, this share must keep it."""
 
 
-def instead_of_common(model: TrainedModel, splits: Splits) -> at_home.Outcome | None:
+def instead_of_common(model: TrainedModel, splits: Splits) -> at_home.HomeTraining | None:
     """Return the personal model if the member is to get it."""
     task, cfg = model.task, model.cfg
     inputs, targets = splits.training.take(slice(None))

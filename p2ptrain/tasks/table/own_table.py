@@ -37,7 +37,7 @@ CACHED_ROWS = 16_384
 """So many keys stay in the processor's cache from column to column."""
 
 
-def find(source: Path, account: ReadingReport, *, by_name: bool = True) -> dict[Path, int]:
+def find(source: Path, report: ReadingReport, *, by_name: bool = True) -> dict[Path, int]:
     """Return the file itself, or a folder's tables, each with its split. Raises ConfigError."""
     present, known = list(walk(source)), reading.SUFFIXES
     found = [one for one in present if one == source or (suffix_of(one) in known and one.name[:2] != "~$")]
@@ -50,7 +50,7 @@ def find(source: Path, account: ReadingReport, *, by_name: bool = True) -> dict[
             "choose one file, or call them train, validation and test",
         )
     for file in (one for one in present if one not in named):
-        account.leave_out("file", "its name is no split's" if file in found else "not a table", file.name)
+        report.leave_out("file", "its name is no split's" if file in found else "not a table", file.name)
     return {file: (named[file] or 0) * by_name for file in sorted(named, key=lambda one: named[one] or 0)}
 
 
@@ -67,9 +67,9 @@ class OwnTable:
     used: splits.Numbers
 
     def __init__(
-        self, files: dict[Path, int], target: str, how: Dialect, spelling: Spelling, account: ReadingReport
+        self, files: dict[Path, int], target: str, how: Dialect, spelling: Spelling, report: ReadingReport
     ) -> None:
-        self.account = account
+        self.account = report
         tables: dict[Path, RawTable] = {}
         for file, split in files.items():
             try:
@@ -77,17 +77,17 @@ class OwnTable:
             except reading.NoHeaderError:
                 if split == splits.TRAIN:
                     raise
-                account.leave_out("file", f"it has no column `{target}`", file.name)
+                report.leave_out("file", f"it has no column `{target}`", file.name)
         self._prefixes = [f"{file.name} " if len(files) > 1 else "" for file in tables]
         for prefix, table in zip(self._prefixes, tables.values(), strict=True):
             entries = table.account.entries.items()
-            account.extend(
+            report.extend(
                 ReadingReport({at: replace(e, places=[prefix + p for p in e.places]) for at, e in entries})
             )
         counts = [len(one.lines) for one in tables.values()]
         if sum(counts) < ROWS_MIN:
             problem = f"{next(iter(files))} has {sum(counts)} rows, but training needs at least {ROWS_MIN}"
-            raise ConfigError(problem, "; ".join(account.lines()) or "use a longer table")
+            raise ConfigError(problem, "; ".join(report.lines()) or "use a longer table")
         self._ends, self.given = np.cumsum(counts), np.repeat([files[one] for one in tables], counts)
         self._lines = np.concatenate([one.lines for one in tables.values()])
         self.columns = parse_columns(_joined(tables), spelling)
@@ -238,15 +238,15 @@ def repeat_by_chance(inputs: Any) -> bool:
     return True
 
 
-def table_files(cfg: Config, account: ReadingReport) -> dict[Path, int]:
+def table_files(cfg: Config, report: ReadingReport) -> dict[Path, int]:
     """Return this member's files, each with its split. A table on the hub is downloaded."""
     source = hub_files.download_table(cfg.source, str(cfg.subset)) if cfg.source else folders.user_data()
-    return find(source, account, by_name=cfg.splits)
+    return find(source, report, by_name=cfg.splits)
 
 
 def read_own_table(cfg: Config) -> OwnTable:
-    files = table_files(cfg, account := ReadingReport())
-    table = OwnTable(files, str(cfg.target), cfg.dialect, cfg.spelling, account)
+    files = table_files(cfg, report := ReadingReport())
+    table = OwnTable(files, str(cfg.target), cfg.dialect, cfg.spelling, report)
     table.grouping = grouping.find(cfg, table.columns)
     table.timing = timing.find(cfg, table.columns)
     return table

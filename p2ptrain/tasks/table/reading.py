@@ -184,15 +184,15 @@ def as_text(cells: Any) -> Any:
 
 
 def _read_csv(table: _Collector, *, is_regular: bool) -> None:
-    file, how, account = table.file, table.how, table.account
-    with open_text(file, how.encoding_of(file), account) as stream, doing(f"reading {file.name}") as activity:
+    file, how, report = table.file, table.how, table.account
+    with open_text(file, how.encoding_of(file), report) as stream, doing(f"reading {file.name}") as activity:
         header, activity.total = (
             row_readers.csv_header(stream.read(MIB), table.wanted, how),
             file.stat().st_size,
         )
         stream.seek(0)
         counted: Any = _Counted(stream)
-        rows = row_readers.csv_rows(file, counted, header, how, account)
+        rows = row_readers.csv_rows(file, counted, header, how, report)
         first = list(islice(rows, header.line + HEADER_ROWS_MAX))
         is_regular = is_regular and bool(header.matches and first)
         if is_regular and counted.lines == first[-1][0] >= header.line + HEADER_ROWS_MAX:

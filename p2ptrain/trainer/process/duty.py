@@ -61,7 +61,7 @@ class WorkClock:
         self._source = source
         self._read_at = source()
         self._total: Seconds = 0.0
-        self._piece_began: Seconds = 0.0
+        self._burst_began: Seconds = 0.0
         self._is_resting = False
         self._lock = Lock()
 
@@ -73,18 +73,18 @@ class WorkClock:
                 self._total += passed
             return self._total
 
-    def begin_piece(self) -> None:
+    def begin_burst(self) -> None:
         """Note that one piece of work has ended, so that the thread which does it is not stuck."""
-        self._piece_began = self()
+        self._burst_began = self()
 
     @property
-    def piece_s(self) -> Seconds:
+    def burst_s(self) -> Seconds:
         """How long the current piece of work has taken."""
-        return max(0.0, self() - self._piece_began)
+        return max(0.0, self() - self._burst_began)
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        self.begin_piece()
+        self.begin_burst()
         self._is_resting = True
         try:
             yield

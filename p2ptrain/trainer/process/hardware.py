@@ -28,7 +28,7 @@ def torch_names(text: str) -> str:
     return ",".join(found)
 
 
-class ProbeStage(IntEnum):
+class ProbeStep(IntEnum):
     """How far the probe got. Some tasks load gigabytes and some drivers hang."""
 
     BEGUN = 0
@@ -59,7 +59,7 @@ class ProbeResult(Struct, frozen=True):
     examples: the size of the training data.
     """
 
-    stage: ProbeStage = ProbeStage.BEGUN
+    stage: ProbeStep = ProbeStep.BEGUN
     torch: str = ""
     cuda: str = ""
     hip: str = ""

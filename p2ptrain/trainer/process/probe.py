@@ -15,7 +15,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStage
+from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStep
 from p2ptrain.trainer.process.messages import take_pipes
 from p2ptrain.trainer.task import LINE_CHARS_MAX, find
 
@@ -29,7 +29,7 @@ def probe(request: ProbeRequest, report: Callable[[ProbeResult], None]) -> None:
     import torch
 
     cuda, hip = torch.version.cuda or "", getattr(torch.version, "hip", None) or ""
-    found = ProbeResult(ProbeStage.TORCH, str(torch.__version__), cuda, hip)
+    found = ProbeResult(ProbeStep.TORCH, str(torch.__version__), cuda, hip)
     report(found)
     found = _devices(found, request.device)
     report(found)
@@ -49,7 +49,7 @@ def _devices(found: ProbeResult, request: str) -> ProbeResult:
         except P2PTrainError as error:
             chosen, problem = "", error.message
     problem = problem or "; ".join(str(one.message) for one in caught)[:LINE_CHARS_MAX]
-    return replace(found, stage=ProbeStage.DEVICES, gpus=infos, chosen=chosen, trouble=problem)
+    return replace(found, stage=ProbeStep.DEVICES, gpus=infos, chosen=chosen, trouble=problem)
 
 
 def _gpu(device: torch.device) -> GpuInfo:
@@ -77,9 +77,9 @@ def _task(found: ProbeResult, request: ProbeRequest, report: Callable[[ProbeResu
         task = find(request.task, request.format)
         config = task.configure(request.task_config)
     except P2PTrainError as error:
-        report(replace(found, stage=ProbeStage.TASK, task_error=str(error)))
+        report(replace(found, stage=ProbeStep.TASK, task_error=str(error)))
         return
-    found = replace(found, stage=ProbeStage.TASK, task_version=task.version)
+    found = replace(found, stage=ProbeStep.TASK, task_version=task.version)
     report(found)
     if request.task_config.get("data") == SHARED:  # `doctor` checks that without torch
         return
@@ -87,7 +87,7 @@ def _task(found: ProbeResult, request: ProbeRequest, report: Callable[[ProbeResu
         found = replace(found, examples=len(load(task, config, "train")))
     except P2PTrainError as error:
         found = replace(found, data_error=str(error))
-    report(replace(found, stage=ProbeStage.DATA))
+    report(replace(found, stage=ProbeStep.DATA))
 
 
 def main() -> None:

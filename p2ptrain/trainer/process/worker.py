@@ -219,7 +219,7 @@ class TrainerWorker:
 
     def _rest_within_step(self) -> None:
         _pulse.beat()
-        _clock.begin_piece()
+        _clock.begin_burst()
         if not self._duty.rests:
             return
         synchronise(self._engine.device)
@@ -376,9 +376,9 @@ def _report_activity(send: Callable[[messages.TrainerReply], None], is_watched: 
         now = messages.TrainerActivity(work, warning, _pulse.trouble(is_explained=bool(work)), slowed)
         if now.text != said.text or activity.has_waited.is_set():
             activity.has_waited.clear()
-            _clock.begin_piece()
+            _clock.begin_burst()
         if now != said or (is_watched and turn % _ALIVE_EVERY == 0):
-            send(replace(now, busy_s=_clock.piece_s))
+            send(replace(now, busy_s=_clock.burst_s))
         said = now
 
 

@@ -11,7 +11,7 @@ from textual.app import ComposeResult
 from textual.widgets import Static
 
 from p2ptrain.control.api import Status
-from p2ptrain.display import run_summary
+from p2ptrain.display import run_status
 from p2ptrain.display.formatting import number, rounded
 from p2ptrain.protocol.errors import ControlError
 from p2ptrain.tui.connection import CommandCall, DaemonCall, Node
@@ -92,7 +92,7 @@ class WarningsDialog(Dialog):
 
     def __init__(self, status: Status) -> None:
         super().__init__()
-        self._texts = [*(one.text for one in run_summary.warnings(status)), status.role.advice]
+        self._texts = [*(one.text for one in run_status.warnings(status)), status.role.advice]
 
     def body(self) -> ComposeResult:
         for text in list(filter(None, self._texts)) or ["nothing is wrong"]:

@@ -9,7 +9,7 @@ from textual.containers import Container
 from textual.screen import Screen
 from textual.widgets import Input
 
-from p2ptrain.display import run_summary
+from p2ptrain.display import run_status
 from p2ptrain.tui.connection import ViewModel
 from p2ptrain.tui.views import run
 from p2ptrain.tui.views.computer import greeting, headline, notice
@@ -54,9 +54,9 @@ class BaseScreen(Screen[None]):
         self.model = model
         status = model.status
         self.query_one("#counts").display = status.account is not None
-        self.query_one("#notice").display = bool(run_summary.situation(status, model.time).text)
+        self.query_one("#notice").display = bool(run_status.situation(status, model.time).text)
         self.query_one("#greeting").display = bool(
-            model.away or status.role.advice or run_summary.warnings(status)
+            model.away or status.role.advice or run_status.warnings(status)
         )
         for panel in self.query(Panel):
             panel.show(model)

@@ -10,7 +10,7 @@ from textual.widgets import DataTable
 
 from p2ptrain.control.api import Done, Setting, Settings
 from p2ptrain.display.formatting import setting_value
-from p2ptrain.display.run_summary import Notice
+from p2ptrain.display.run_status import Notice
 from p2ptrain.tui.connection import DaemonCall, ViewModel
 from p2ptrain.tui.dialogs.common import ChoiceDialog, InputDialog
 from p2ptrain.tui.dialogs.schedule import ScheduleDialog

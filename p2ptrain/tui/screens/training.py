@@ -8,7 +8,7 @@ from textual.binding import Binding, BindingType
 from textual.containers import Container, Vertical
 
 from p2ptrain.control.api import Account, Point
-from p2ptrain.display import curve, roster, run_summary
+from p2ptrain.display import curve, roster, run_status
 from p2ptrain.tui.connection import ViewModel
 from p2ptrain.tui.screens.base import BaseScreen
 from p2ptrain.tui.theme import DIM
@@ -118,7 +118,7 @@ class OverviewScreen(BaseScreen):
 
     def show(self, model: ViewModel) -> None:
         self.set_class(model.status.sample is not None, "-writes")
-        self.set_class(model.status.swarm.strategy in run_summary.SEARCHES, "-searches")
+        self.set_class(model.status.swarm.strategy in run_status.SEARCHES, "-searches")
         super().show(model)
         self.call_after_refresh(self._make_room)
 
@@ -144,7 +144,7 @@ class OverviewScreen(BaseScreen):
 
     def _members(self, model: ViewModel, width: int, height: int) -> Text:
         account = model.status.account
-        if account is None or model.status.swarm.strategy in run_summary.SEARCHES:
+        if account is None or model.status.swarm.strategy in run_status.SEARCHES:
             return leaderboard(model, width, height)
         return run.roster(model, account, width, height)
 

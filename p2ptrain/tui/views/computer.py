@@ -3,7 +3,7 @@
 from rich.text import Text
 
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
-from p2ptrain.display import curve, formatting, progress, run_summary
+from p2ptrain.display import curve, formatting, progress, run_status
 from p2ptrain.display import history as display_history
 from p2ptrain.display.formatting import human_bytes, human_seconds, number, percent
 from p2ptrain.protocol.types import plural
@@ -66,7 +66,7 @@ def computer_title(model: ViewModel, width: int) -> Text:
 
 def greeting(model: ViewModel, width: int, height: int) -> Text:
     """Show the warnings with their remedies, what happened while the user was away, and any advice."""
-    notices = [*run_summary.warnings(model.status), run_summary.Notice(model.status.role.advice)]
+    notices = [*run_status.warnings(model.status), run_status.Notice(model.status.role.advice)]
     notices = [one._replace(text=f"▲ {with_names(one.text, model)}") for one in notices if one.text]
     rows: list[Text] = []
     for at, one in enumerate(notices):
@@ -76,7 +76,7 @@ def greeting(model: ViewModel, width: int, height: int) -> Text:
             rows.append(Text.assemble((f"▲ {plural(left, 'more warning')}", WARN), ("   ! read all", GOOD)))
             break
         rows += more
-    away = views_run.wrapped(run_summary.Notice(model.away), GOOD, width)
+    away = views_run.wrapped(run_status.Notice(model.away), GOOD, width)
     return lines(*rows, *(away if len(rows) + len(away) <= height else []), width=width)
 
 
@@ -190,7 +190,7 @@ def headline(model: ViewModel, width: int) -> Text:
 
 def notice(model: ViewModel, width: int) -> Text:
     """Explain the state in full, and suggest a key."""
-    why = run_summary.situation(model.status, model.time)
+    why = run_status.situation(model.status, model.time)
     _, style = STATES.get(formatting.state(model.status), STATES["training"])
     if style == GOOD:
         style = WARN if why.remedy == "doctor" else DIM

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 from rich.cells import set_cell_size
 from rich.text import Text
 
-from p2ptrain.display import roster, run_summary
+from p2ptrain.display import roster, run_status
 from p2ptrain.display.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.display.progress import OLD_S, perplexity, progress_of, quality
-from p2ptrain.display.run_summary import SEARCHES
+from p2ptrain.display.run_status import SEARCHES
 from p2ptrain.node.lifecycle import NodeView, PeerView
 from p2ptrain.protocol.types import clean
 from p2ptrain.tui.connection import ViewModel
@@ -83,7 +83,7 @@ def rows(model: ViewModel) -> list[PeerRow]:
 
 
 def _with_move(row: PeerRow, member: NodeView | PeerView, model: ViewModel) -> PeerRow:
-    move = run_summary.move(member, model.status.swarm.strategy, model.names)
+    move = run_status.move(member, model.status.swarm.strategy, model.names)
     return row._replace(last_move=move, has_adopted=member.last_move.startswith("adopted"))
 
 

@@ -9,7 +9,7 @@ from rich.text import Text
 from p2ptrain.control.run import Account, Member
 from p2ptrain.display import curve as display_curve
 from p2ptrain.display import roster as display_roster
-from p2ptrain.display import run_summary
+from p2ptrain.display import run_status
 from p2ptrain.display.formatting import number
 from p2ptrain.display.names import label
 from p2ptrain.display.progress import ago, progress_of
@@ -50,7 +50,7 @@ LOOKS = {
 NAME_WIDTH = 13
 
 
-def wrapped(notice: run_summary.Notice, style: str, width: int) -> list[Text]:
+def wrapped(notice: run_status.Notice, style: str, width: int) -> list[Text]:
     """Return all of a notice and its key, in as many rows as that takes."""
     width = max(10, width)
     text = clean(notice.text, LINE_CHARS_MAX).replace(" %", "\0%")  # the sign stays with its figure
@@ -65,10 +65,10 @@ def wrapped(notice: run_summary.Notice, style: str, width: int) -> list[Text]:
 
 
 def work(model: ViewModel, width: int, height: int) -> Text:
-    sentence = run_summary.Notice(run_summary.work(model.status, model.time))
+    sentence = run_status.Notice(run_status.work(model.status, model.time))
     rows = wrapped(sentence, "bold", width)
     if race := model.status.node.race:
-        rows += wrapped(run_summary.Notice(f"Race: {race}"), GOOD, width)
+        rows += wrapped(run_status.Notice(f"Race: {race}"), GOOD, width)
     return lines(*rows, width=width)
 
 

@@ -12,7 +12,7 @@ from p2ptrain.control.api import Event, Point, Turn
 from p2ptrain.display import overview, roster, scores
 from p2ptrain.display.formatting import milestone, number, percent, percentages
 from p2ptrain.display.progress import ago, is_old, measured, progress_of, quality, sample_age, sentence
-from p2ptrain.display.run_summary import Notice, adoption
+from p2ptrain.display.run_status import Notice, adoption
 from p2ptrain.display.scores import metrics_in
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.tui.connection import ViewModel

@@ -29,7 +29,7 @@ def scored(effect, _):
 def judged(answer=scored, can_check=True, start=0, starts=None, **agreed):
     """Return the examples that passed and the checks that were asked for, in rounds of a second."""
     ctx = SimpleNamespace(me=ME, now=0.0, rng=Random(1), manifest=Manifest(name="j", task="text", **agreed))
-    ctx.paused, ctx.board = False, SimpleNamespace(brief=Briefed())
+    ctx.paused, ctx.shared_state = False, SimpleNamespace(brief=Briefed())
     ctx.is_available = PEERS.__contains__
     member = Member.of(ctx, Config(fragments=8), TrainerReady(0, 0, 1000, 1000, can_check=can_check))
     member.work.batch, member.work.step_s = 32, 32 / PACE
@@ -128,7 +128,7 @@ def test_a_group_does_not_spend_a_short_run_waiting_for_its_judge(people, steps_
     steps, step = people * steps_each, {"batch_size": 16, "context": 10}
     manifest = Manifest(name="j", task="text", task_config=step, tokens=160 * steps, plan=plan)
     ctx = SimpleNamespace(me=ME, now=0.0, manifest=manifest, count=SimpleNamespace(planned=steps))
-    ctx.board = SimpleNamespace(brief=Briefed())
+    ctx.shared_state = SimpleNamespace(brief=Briefed())
     member = Member.of(ctx, Config(fragments=8), TrainerReady(0, 0, 1000, 1000, can_check=True))
     member.work.batch, member.work.step_s = 16, 1.0
     record = Record(1, b"", (), 1, 0, 0, 0, (ME,), (), 0, 10, 0, 0, 0, b"", False, round_s=2)

@@ -5,9 +5,9 @@ import math
 import numpy as np
 import pytest
 
+from p2ptrain.coordination.comparison import Metrics, has_declined
 from p2ptrain.coordination.different_data.clipping import Clipping
 from p2ptrain.coordination.different_data.scores import SavedScores, split_memory
-from p2ptrain.coordination.figures import Figure, has_declined
 from p2ptrain.trainer.diloco import means, rule
 
 
@@ -40,7 +40,7 @@ def test_a_newcomer_counts_beside_members_that_hardly_move_any_more():
 
 
 def test_a_more_confident_classifier_has_not_declined():
-    last, best = Figure(0.5, 0.91), Figure(0.3, 0.9)
+    last, best = Metrics(0.5, 0.91), Metrics(0.3, 0.9)
     assert not has_declined(last, best, is_text=False)
     assert has_declined(last, best, is_text=True)
 

@@ -11,7 +11,7 @@ from p2ptrain.display import formatting
 from p2ptrain.display.svg import badge
 from p2ptrain.membership.credit.passing import EXAMPLES, Passing
 from p2ptrain.membership.credit.records import SIGNATURE_BYTES, TOTAL, CreditStore, Tally
-from p2ptrain.membership.credit.table import Figures, OwnCredit
+from p2ptrain.membership.credit.table import CreditTotals, OwnCredit
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Pull
 from p2ptrain.protocol.shared_effects import WHOLE, Aggregate, Apply, LocalChange
@@ -121,7 +121,7 @@ def test_other_swarms_keep_their_formats():
     raw = receipt(A, tally=Tally(1, 2, 3, 4))
     assert msgspec.msgpack.decode(raw[SIGNATURE_BYTES:])[-1] == {TOTAL: [1, 2, 3, 4]}
     assert store_of(record(ME, raw)).table(0).rows[0].total.checked == 0
-    assert msgspec.convert({"examples": 1, "training_s": 2}, Figures) == Figures(1, 0, 0, 2)
+    assert msgspec.convert({"examples": 1, "training_s": 2}, CreditTotals) == CreditTotals(1, 0, 0, 2)
 
 
 @pytest.mark.parametrize(

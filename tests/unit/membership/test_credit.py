@@ -12,7 +12,7 @@ from benchmarks.simulated.credit import MONDAY, STRANGERS, codec_of
 from p2ptrain.display.svg import badge
 from p2ptrain.membership.credit.collector import ReceiptBook, SavedCredit
 from p2ptrain.membership.credit.records import WEEK_S, StoreChanges, Tally, week_name, week_of
-from p2ptrain.membership.credit.table import CreditRow, Figures
+from p2ptrain.membership.credit.table import CreditRow, CreditTotals
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Note, Publish
 from p2ptrain.protocol.errors import RemoteProtocolError
@@ -48,7 +48,7 @@ def test_an_echo_earns_nothing() -> None:
 
 def test_a_pair_has_unconfirmed_figures() -> None:
     row = Swarm().work(100, A)
-    assert (row.total, row.confirmed) == (Figures(1000, 100, 64, 100), False)
+    assert (row.total, row.confirmed) == (CreditTotals(1000, 100, 64, 100), False)
 
 
 def test_new_witnesses_continue_and_old_ones_count_nothing_twice() -> None:
@@ -80,7 +80,7 @@ def test_work_that_no_peer_takes_in_gives_no_training_time() -> None:
     swarm.ask(A, B, C)
     swarm.now += 100
     swarm.feed(ME, inputs.Trained(1, 10**9, 1.0, 100))
-    assert swarm.ask(A, B, C).total == Figures(examples=10**9, online_s=100)
+    assert swarm.ask(A, B, C).total == CreditTotals(examples=10**9, online_s=100)
 
 
 @pytest.mark.parametrize(("blob_bytes", "granted_s"), [(64, 900), (50_000_000, 2000)])
@@ -211,6 +211,6 @@ def test_a_full_store_keeps_credit_and_opt_outs_and_lists_its_changes() -> None:
 
 def test_names_stay_text_in_a_badge() -> None:
     name = '"><script>&\0\uffff'
-    image = ElementTree.fromstring(badge(CreditRow("", "", name, "cpu", Figures(training_s=7200)), name))
+    image = ElementTree.fromstring(badge(CreditRow("", "", name, "cpu", CreditTotals(training_s=7200)), name))
     assert {part.tag.split("}")[1] for part in image.iter()} == {"svg", "title", "rect", "text"}
     assert image.attrib["aria-label"].endswith("<script>&··: 2 h of training (unconfirmed)")

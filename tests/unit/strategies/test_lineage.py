@@ -10,7 +10,7 @@ from p2ptrain.strategies.gossip.lineage import Youth, is_junior
 def context(*, steps=0, goal=0, own_texts=True, interval=100):
     pacing = Fake(members=4, interval=lambda *_, **__: interval)
     return Fake(
-        manifest=Fake(steps=steps, pretrains_on_own_texts=own_texts), count=Fake(planned=goal), pacing=pacing
+        manifest=Fake(steps=steps, traits=Fake(pretrains=own_texts)), count=Fake(planned=goal), pacing=pacing
     )
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from p2ptrain.control.api import Account, Overview, Status
-from p2ptrain.display import curve, curve_svg, overview, progress, run_summary
+from p2ptrain.display import curve, curve_svg, overview, progress, run_status
 
 
 class RunSection(NamedTuple):
@@ -34,7 +34,7 @@ def section(
         sentences += [f"The swarm trains {overview.subject(view)}", state[:1].upper() + state[1:]]
         sentences.append(score and f"Its {'result' if view.ended else 'model'} has {score}")
     if status is not None:
-        sentences += [progress.sentence(progress.progress_of(status), now), run_summary.work(status, now)]
+        sentences += [progress.sentence(progress.progress_of(status), now), run_status.work(status, now)]
     if trend := curve.trend(account):
         sentences.append(f"On held-out data, the swarm's model has {trend}")
     for one in account.rollbacks:

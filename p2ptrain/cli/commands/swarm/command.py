@@ -50,7 +50,7 @@ from p2ptrain.display.formatting import human_seconds, table
 from p2ptrain.home.home import Home, lock_home
 from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import connect, find_swarm, notify_daemon, settings_or_defaults
-from p2ptrain.operations.plans import group_wishes
+from p2ptrain.operations.plans import group_options
 from p2ptrain.operations.swarms import goal
 from p2ptrain.operations.swarms.manifests import make_manifest
 from p2ptrain.operations.tasks.loading import allow_local_import, short_name
@@ -135,7 +135,7 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         raise ConfigError("several --data need the task `text`", "put the files into one folder")
     if options["tokens"] and (task != "text" or options["epochs"]):
         raise ConfigError("--tokens needs the task `text`, and no --epochs", "use --steps")
-    if (told := group_wishes.given(options)) and (task != "text" or options["epochs"] or options["steps"]):
+    if (told := group_options.given(options)) and (task != "text" or options["epochs"] or options["steps"]):
         raise ConfigError(f"--{next(iter(told))} needs the task `text`, and no --steps or --epochs")
     config, strategy_config = split_settings(task, typed, strategy, options["strategy_set"])
     if options["compatible"] or ("reader" in config and is_file_task(task)):
@@ -231,7 +231,7 @@ def _planner(
     wishes = (
         options["plan"],
         options["tokens"],
-        group_wishes.given(options),
+        group_options.given(options),
         manifest.task_config.get("recipe"),
     )
     is_asked = manifest.task == "text" and any(wishes)
@@ -249,7 +249,7 @@ def _planner(
         tokens=tokens and int(tokens),
         uplink=uplink,
         has_strategy=has_strategy,
-        group=group_wishes.given(options),
+        group=group_options.given(options),
         on_base=on_base,
     )
 

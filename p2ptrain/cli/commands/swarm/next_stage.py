@@ -116,7 +116,7 @@ def _next_experiment(
     allow_swarms_import(folder, enters=True)
     name = "" if called is None else naming.checked("name", called)
     settings, founding = parse_settings(typed), parse_settings(folder.own_data().typed)
-    wish = experiments.Wish(name, settings, founding, fresh, steps, seed)
+    wish = experiments.ExperimentOptions(name, settings, founding, fresh, steps, seed)
     if (stage := experiments.stage_called(folder, wish)) is not None:
         say(f"`{name}` is stage {stage}, and is not begun again")
         if stage < folder.stage():

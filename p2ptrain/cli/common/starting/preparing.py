@@ -21,7 +21,7 @@ from p2ptrain.home.swarms import OwnData, SwarmFolder
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.operations import frontend
 from p2ptrain.operations.data.files import require_data, resolve_data_path, typed_settings
-from p2ptrain.operations.plans import group_wishes
+from p2ptrain.operations.plans import group_options
 from p2ptrain.operations.stopping import may_stop, refuse_to_switch
 from p2ptrain.operations.swarms import goal, naming
 from p2ptrain.operations.swarms.creating import founding
@@ -120,7 +120,7 @@ def _say_what_stays(folder: SwarmFolder, options: dict[str, Any]) -> None:
         say(f"`{folder.title}` keeps its name; `p2ptrain swarm set name=…` changes it")
     if options["objective"] not in (None, manifest.objective):
         warn(f"`{folder.title}` keeps its objective; `p2ptrain swarm create` makes another swarm")
-    if group_wishes.given(options):
+    if group_options.given(options):
         say(f"`{folder.title}` keeps its plan; `swarm set days=…` and `swarm finish` change its length")
 
 

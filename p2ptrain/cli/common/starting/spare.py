@@ -14,14 +14,14 @@ from p2ptrain.daemon.processes import kill
 from p2ptrain.daemon.training.trainer import start_trainer
 
 
-class Outcome(NamedTuple):
+class CommandResult(NamedTuple):
     """A command's exit code, and all that it has written."""
 
     code: int
     said: str
 
 
-Run = Callable[[list[str]], Outcome]
+Run = Callable[[list[str]], CommandResult]
 
 
 class Spare:
@@ -39,14 +39,14 @@ class Spare:
         self.dismiss()
         self.runner.close()
 
-    def run(self, words: list[str]) -> Outcome:
+    def run(self, words: list[str]) -> CommandResult:
         try:
             return self.runner.run(self._run(words))
         except BaseException:
             self.dismiss()  # before its draft is deleted
             raise
 
-    async def _run(self, words: list[str]) -> Outcome:
+    async def _run(self, words: list[str]) -> CommandResult:
         process = self._process = await start_trainer("-m", "p2ptrain.cli.common.starting.first_trainer")
         if self._is_killed:
             kill(process)
@@ -57,7 +57,7 @@ class Spare:
         while DONE not in said and (more := await process.stderr.read(1 << 16)):
             said += more
         code = 0 if DONE in said else await process.wait() or 1
-        return Outcome(code, said.partition(DONE)[0].decode(errors="replace"))
+        return CommandResult(code, said.partition(DONE)[0].decode(errors="replace"))
 
     def take(self) -> asyncio.subprocess.Process | None:
         """Hand over the process, if there is one."""

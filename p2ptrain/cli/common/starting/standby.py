@@ -1,8 +1,8 @@
 """Lets a daemon in the background have a `Spare`, which must be its own child.
 
 The command starts the daemon's process early, and sends it two lines: the words for the spare, and later the
-id of the swarm. The process answers the first with an `Outcome`. Until the second, it touches nothing in the
-home, and it exits as soon as the command closes the pipe.
+id of the swarm. The process answers the first with a `CommandResult`. Until the second, it touches nothing
+in the home, and it exits as soon as the command closes the pipe.
 """
 
 import json
@@ -15,7 +15,7 @@ import click
 
 from p2ptrain.cli.common.starting.background import empty_log, launch, wait_for_daemon, write_to_log
 from p2ptrain.cli.common.starting.first_trainer import line_of
-from p2ptrain.cli.common.starting.spare import Outcome, Spare
+from p2ptrain.cli.common.starting.spare import CommandResult, Spare
 from p2ptrain.display import brevity
 from p2ptrain.home.home import Home
 from p2ptrain.trainer.process.messages import take_pipes
@@ -38,7 +38,7 @@ class Standby:
     def is_waiting(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
-    def run(self, words: list[str]) -> Outcome:
+    def run(self, words: list[str]) -> CommandResult:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
         process = self._process = launch(self._home, [*self._args, "--standby"], bufsize=0, **pipes)
         assert process.stdout is not None
@@ -50,7 +50,7 @@ class Standby:
             self._dismiss()  # before the draft is deleted
             raise
         lost = "error: the daemon's process has ended\n  fix: `p2ptrain start` without -d shows why"
-        return Outcome(*json.loads(reply)) if reply else Outcome(1, lost)
+        return CommandResult(*json.loads(reply)) if reply else CommandResult(1, lost)
 
     def start(self, swarm: str) -> None:
         """Let the daemon begin, and wait until it replies."""

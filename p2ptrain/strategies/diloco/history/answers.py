@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.board import NewestSnapshot
+from p2ptrain.coordination.shared_state import NewestSnapshot
 from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco.history.following import RECORDS_AT_ONCE, Following
 from p2ptrain.strategies.diloco.history.places import Places

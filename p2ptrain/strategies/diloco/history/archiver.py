@@ -24,7 +24,7 @@ from p2ptrain.strategies.diloco.history.states import State
 from p2ptrain.strategies.diloco.history.vote import Vote
 from p2ptrain.strategies.diloco.messages import (
     MEMBERS_MAX,
-    HistoryVerdict,
+    HistoryResult,
     Holder,
     Holders,
     LossReport,
@@ -161,7 +161,7 @@ class Archiver:
             self.tell(peer)
 
     def _with(self, catalogue: Catalogue, kept: KeptSnapshot) -> Catalogue:
-        room_bytes = wear.SNAPSHOTS_ROOM * self._ctx.board.brief.keep_bytes
+        room_bytes = wear.SNAPSHOTS_ROOM * self._ctx.shared_state.brief.keep_bytes
         confirmed = -1 if self._member.confirmed is None else self._member.confirmed
         return catalogue.with_kept(kept, room_bytes, self._member.settled_work, confirmed)
 
@@ -185,7 +185,7 @@ class Archiver:
             drawn = self._ctx.rng.sample(record.members, len(record.members))
             self._out.send(max(drawn, key=member.authority), LossRequest())
             following.leader.wants_keyframe = True
-        elif record is None and member.long_work and not self._ctx.board.is_leaving:
+        elif record is None and member.long_work and not self._ctx.shared_state.is_leaving:
             following.loss_reporter.request()
             member.kept_branches += 1
             following.branch()
@@ -278,7 +278,7 @@ class Archiver:
         return None if good is None or catalogue.was_restored(good) else good
 
     def _obey_the_founder(self) -> None:
-        number, digest = self._ctx.board.brief.restore
+        number, digest = self._ctx.shared_state.brief.restore
         catalogue = self._catalogue
         if number <= catalogue.order:
             return
@@ -360,7 +360,7 @@ class Archiver:
             self._store(self._catalogue.with_rollback(rollback))
             self._reinstate()
             for peer in followers:
-                self._out.send(peer, HistoryVerdict(self._ctx.me, is_good=False))
+                self._out.send(peer, HistoryResult(self._ctx.me, is_good=False))
         else:
             self._out.add(Note("learn_failed", {"what": "the rollback", "reason": "the disk may be full"}))
         self._following.lead()

@@ -3,7 +3,7 @@
 from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco.history.following import Following
 from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Complaint, Record
-from p2ptrain.strategies.diloco.rounds.auditor import Auditor, Verdict
+from p2ptrain.strategies.diloco.rounds.auditor import Auditor, AuditResult
 
 AUDIT_CYCLES = 4
 """A member recomputes one mean in this many cycles, at a random time and of each aggregator in turn."""
@@ -39,9 +39,9 @@ class Audits:
         """Recompute one mean of a recent record, unless another audit is under way."""
         round_ = self._member.closed_by(closing)
 
-        def complain(verdict: Verdict) -> None:
+        def complain(verdict: AuditResult) -> None:
             leader = self._following.followed
-            if verdict is Verdict.WRONG and leader:
+            if verdict is AuditResult.WRONG and leader:
                 self._member.out.send(leader, Complaint(round_, aggregator))
 
         mean = next((one for one in closing.means if one.slice.aggregator == aggregator), None)

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 
-from p2ptrain.coordination.board import Transfer
 from p2ptrain.coordination.decline import is_ruined
+from p2ptrain.coordination.shared_state import Transfer
 from p2ptrain.protocol.effects import Accuse, Evaluate, Split
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Combined, Evaluated
@@ -38,7 +38,7 @@ BEATEN = 0.1
 """Without a goal in tokens, a rise within one run says little. Between two histories, this share does."""
 
 
-class Outcome(Enum):
+class SnapshotTest(Enum):
     """What the test of a snapshot has found."""
 
     GOOD = auto()
@@ -66,7 +66,7 @@ class SnapshotDownload:
         leader: PeerId,
         offer: SnapshotOffer,
         evidence: Evidence,
-        then: Callable[[Outcome], None],
+        then: Callable[[SnapshotTest], None],
         report: Callable[[], None],
     ) -> None:
         self.offer = offer
@@ -74,7 +74,7 @@ class SnapshotDownload:
         self._member = member
         self._best = best
         self._leader = leader
-        self._then: Callable[[Outcome], None] | None = then
+        self._then: Callable[[SnapshotTest], None] | None = then
         self._report = report
         self._sources: dict[int, PeerId] = {}
         self._pulls: dict[int, PeerId] = {}
@@ -144,7 +144,7 @@ class SnapshotDownload:
             self.is_downloading = False
             return self._test()
         if self._failures >= FAILURES_MAX:
-            return self._end(Outcome.NOT_SENT)
+            return self._end(SnapshotTest.NOT_SENT)
         for at in missing:
             if at in self._sources and at not in self._pulls and len(self._pulls) < PULLS_MAX:
                 self._pull(at)
@@ -191,7 +191,7 @@ class SnapshotDownload:
 
     def _test(self) -> None:
         if self._member.serves:
-            return self._end(Outcome.GOOD)
+            return self._end(SnapshotTest.GOOD)
         return self._evaluate(Evaluate("", (SNAPSHOT,)), self._on_evaluated)
 
     def _evaluate(self, effect: Evaluate, then: Callable[[Evaluated | None], None]) -> None:
@@ -201,21 +201,23 @@ class SnapshotDownload:
             if reply is None and self._then is not None:
                 detail = "a snapshot that does not fit the model"
                 member.out.add(Accuse(self._leader, Offence.BAD_WEIGHTS, detail))
-                self._end(Outcome.SPOILT)
+                self._end(SnapshotTest.SPOILT)
 
         self._read(tuple(one.blob for one in self.offer.parts), on_read)
         member.out.ask(effect, Evaluated, then)
 
     def _on_evaluated(self, reply: Evaluated | None) -> None:
         if reply is None or self._then is None:
-            return self._end(Outcome.NOT_SENT)
+            return self._end(SnapshotTest.NOT_SENT)
         self.loss = reply.losses[0]
         theirs = Measured(self.loss, self.offer.position.progress)
         own = Measured(self.own_loss, self._member.history.tip.progress + self._member.long_work)
         if not math.isfinite(self.loss):
-            return self._end_if_gpu_is_sound(Outcome.SPOILT)
+            return self._end_if_gpu_is_sound(SnapshotTest.SPOILT)
         if math.isnan(own.loss):  # there is nothing to compare with
-            return self._end(Outcome.UNPROVEN if self.evidence is Evidence.COMPARISON else Outcome.GOOD)
+            return self._end(
+                SnapshotTest.UNPROVEN if self.evidence is Evidence.COMPARISON else SnapshotTest.GOOD
+            )
         is_comparison = self.evidence is Evidence.COMPARISON
         worse, better = (own, theirs) if is_comparison else (theirs, own)
         if self._is_spoilt(worse, better):
@@ -246,27 +248,27 @@ class SnapshotDownload:
         """
         theirs, own = reply.losses if reply else (math.nan, math.nan)
         if self.evidence is Evidence.COMPARISON:
-            return self._end_sound() if own < theirs else self._end_if_gpu_is_sound(Outcome.GOOD)
-        return self._end_sound() if theirs < own else self._end_if_gpu_is_sound(Outcome.SPOILT)
+            return self._end_sound() if own < theirs else self._end_if_gpu_is_sound(SnapshotTest.GOOD)
+        return self._end_sound() if theirs < own else self._end_if_gpu_is_sound(SnapshotTest.SPOILT)
 
     def _end_sound(self) -> None:
         assert self._limit is not None
         is_borne_out = self.evidence is not Evidence.COMPARISON and self.loss <= self._limit
-        self._end(Outcome.GOOD if is_borne_out else Outcome.UNPROVEN)
+        self._end(SnapshotTest.GOOD if is_borne_out else SnapshotTest.UNPROVEN)
 
-    def _end_if_gpu_is_sound(self, outcome: Outcome) -> None:
+    def _end_if_gpu_is_sound(self, outcome: SnapshotTest) -> None:
         member = self._member
         best = self._best()
 
         def on_evaluated(reply: Evaluated | None) -> None:
             # A file that is gone says nothing about the GPU.
             is_sound = reply is None or is_repeated(member.ctx.manifest, reply.losses[0], best)
-            self._end(outcome if is_sound else Outcome.FAULTY)
+            self._end(outcome if is_sound else SnapshotTest.FAULTY)
 
         if self._then is not None:
             member.out.ask(Evaluate("", (best.blob if best else OWN,)), Evaluated, on_evaluated)
 
-    def _end(self, outcome: Outcome) -> None:
+    def _end(self, outcome: SnapshotTest) -> None:
         then = self._then
         self._then = None
         if then is not None:

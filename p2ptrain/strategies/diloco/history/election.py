@@ -162,7 +162,7 @@ class Election:
     def begin_seeking(self) -> None:
         self._sought_at = self._ctx.now
         self._answered: dict[PeerId, None] = {}
-        known = [*self._ctx.board.brief.trusted, *self._ctx.membership.members]
+        known = [*self._ctx.shared_state.brief.trusted, *self._ctx.membership.members]
         self.unmet = [peer for peer in known if peer != self._ctx.me]
         self.update_members()
 
@@ -180,7 +180,7 @@ class Election:
         is_new = not (member.campaign_work or member.history.tip.round or member.rank(self._ctx.me))
         if member.serves or not is_new or waited_s > AWAIT_TRUSTED_S:
             return False
-        trusted = self._ctx.board.brief.trusted
+        trusted = self._ctx.shared_state.brief.trusted
         known = self._ctx.membership.members
         here = [peer for peer in trusted if peer in known and member.is_present(peer)]
         usable = [peer for peer in here if not (peer in self._empty or self.has_failed(peer))]
@@ -202,7 +202,9 @@ class Election:
         if not (speed and member.goal_work):
             return 0.0
         surplus = member.history.tip.surplus
-        heard = {peer: steps * member.work.batch + surplus for peer, steps in self._ctx.board.heard.items()}
+        heard = {
+            peer: steps * member.work.batch + surplus for peer, steps in self._ctx.shared_state.heard.items()
+        }
         longest_s = 0.0
         for peer, work in (self._claimed | heard).items():
             missed_s = (work - member.history.tip.work - member.local_work) / speed

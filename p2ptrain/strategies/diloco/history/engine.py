@@ -8,8 +8,8 @@ from typing import cast
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.coordination.board import SNAPSHOT_WANTED, ModelCount
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
+from p2ptrain.coordination.shared_state import SNAPSHOT_WANTED, ModelCount
 from p2ptrain.protocol.effects import Effect, Note, Train
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TimerFired, TrainerReady
 from p2ptrain.protocol.limits import MEMORY_BYTES_MAX
@@ -95,7 +95,7 @@ class Engine:
             ready,
             serves=serves,
             has_buffers=ready.numbers > ready.parameters and not ctx.count.planned,
-            stored=ctx.board.catalogue,
+            stored=ctx.shared_state.catalogue,
         )
         ctx.membership.allow_busy(CONNECTIONS)
         self._ctx = ctx
@@ -178,16 +178,16 @@ class Engine:
                     self.following.leader.collector.on_left(event.peer)
                 self.following.watch_leader()
             case TimerFired(key=key) if key == SNAPSHOT_WANTED:
-                self._ctx.board.snapshot = self._answers.newest_snapshot()
+                self._ctx.shared_state.snapshot = self._answers.newest_snapshot()
             case _ if event is not None:
                 self._out.deliver(event)
         was_resting = self.following.state is State.RESTING
         self._resting.enforce()
         if was_resting and self.following.state is not State.RESTING:
-            self._ctx.board.warnings = ()
+            self._ctx.shared_state.warnings = ()
         # Messages to itself are queued, so that no handler runs inside another.
         while True:
-            self._ctx.board.set_owes(self._hand_over.owes())
+            self._ctx.shared_state.set_owes(self._hand_over.owes())
             if not self._out.own:
                 break
             self._on_peer_message(self._out.own.popleft())
@@ -206,8 +206,8 @@ class Engine:
     def is_catching_up(self) -> bool:
         """Whether steps would be lost now. Those of a GPU that is being tested are wanted even so."""
         if self.member.health.state is Health.PROBATION:
-            return self.following.state is not State.RESTING or self._ctx.board.is_leaving
-        return self.following.is_outdated or self._ctx.board.is_leaving
+            return self.following.state is not State.RESTING or self._ctx.shared_state.is_leaving
+        return self.following.is_outdated or self._ctx.shared_state.is_leaving
 
     @property
     def has_trained_enough(self) -> bool:
@@ -369,25 +369,27 @@ class Engine:
         """Tell the node what is in the weights. In a group, work counts once it is in a record."""
         following = self.following
         member = self.member
-        board = self._ctx.board
+        shared_state = self._ctx.shared_state
         record = following.record
         work = member.history.applied.progress
         is_in_group = record is not None and len(record.members) > 1
         if not (is_in_group or member.has_ended):
             work += member.local_work
-        board.steps = work // member.work.batch if member.has_weights else board.steps
-        board.surplus_steps = member.history.applied.surplus // member.work.batch
+        shared_state.steps = work // member.work.batch if member.has_weights else shared_state.steps
+        shared_state.surplus_steps = member.history.applied.surplus // member.work.batch
         self._ctx.count.expected_surplus = expected_surplus(member, record) // member.work.batch
-        board.is_current = member.has_weights and not following.is_outdated
-        board.is_shared = record is not None and self._ctx.me in record.members and not member.is_stalled
-        board.has_ended = member.has_ended
+        shared_state.is_current = member.has_weights and not following.is_outdated
+        shared_state.is_shared = (
+            record is not None and self._ctx.me in record.members and not member.is_stalled
+        )
+        shared_state.has_ended = member.has_ended
         too_late = member.local_work if member.has_ended else 0
-        board.lost_steps = int((member.sent.lost + too_late) / member.work.batch)
-        board.gpu_fault = member.health.fault
-        board.is_apart = following.state is State.RESTING
-        board.rollbacks = member.catalogue.count
-        board.rolled_back_steps = member.catalogue.lost // member.work.batch
-        board.transfer = following.download.transfer() if following.download else None
+        shared_state.lost_steps = int((member.sent.lost + too_late) / member.work.batch)
+        shared_state.gpu_fault = member.health.fault
+        shared_state.is_apart = following.state is State.RESTING
+        shared_state.rollbacks = member.catalogue.count
+        shared_state.rolled_back_steps = member.catalogue.lost // member.work.batch
+        shared_state.transfer = following.download.transfer() if following.download else None
         cast("ModelCount", self._ctx.count).refresh()
 
     # -- events ----------------------------------------------------------------------------------------
@@ -396,7 +398,7 @@ class Engine:
         following = self.following
         member = self.member
         if following.state is State.FINISHED:
-            self._ctx.board.is_split = False
+            self._ctx.shared_state.is_split = False
             return
         self._out.after("tick", TICK_S, self._on_tick)
         has_slept = member.unix_time - self._ticked_at > ASLEEP_S
@@ -421,26 +423,29 @@ class Engine:
     def _show_status(self) -> None:
         following = self.following
         member = self.member
-        board = self._ctx.board
+        shared_state = self._ctx.shared_state
         if not status.is_apart(following):
             self._apart_since = self._ctx.now
         record = following.record
-        board.failing = tuple(record.named_by(record.failing)) if record else ()
+        shared_state.failing = tuple(record.named_by(record.failing)) if record else ()
         company = following.leader.followers.current()
         if record is not None:
             company += [*record.members, record.author, *(member.servers() if record.servers else [])]
         rivals = self._rivals.find(company)
         has_history = record is not None or (following.state is State.LEADING and member.has_weights)
-        board.is_split = bool(rivals) and (has_history or board.is_split)
-        split = (status.split(rivals[0], following),) if board.is_split else ()
+        shared_state.is_split = bool(rivals) and (has_history or shared_state.is_split)
+        split = (status.split(rivals[0], following),) if shared_state.is_split else ()
         if member.serves:
-            board.warnings = (*split, *status.server_warnings(member, is_too_large=self._offers.is_too_large))
+            shared_state.warnings = (
+                *split,
+                *status.server_warnings(member, is_too_large=self._offers.is_too_large),
+            )
             return
         has_partners = following.state in (State.FOLLOWING, State.TRYING) or record is not None
-        is_explained = split or self._ctx.me in board.failing
-        board.kept = self._contributor.delivery.kept() if has_partners and not is_explained else None
+        is_explained = split or self._ctx.me in shared_state.failing
+        shared_state.kept = self._contributor.delivery.kept() if has_partners and not is_explained else None
         apart_s = 0.0 if split else self._ctx.now - self._apart_since
-        board.warnings = (*split, *status.warnings(following, apart_s))
+        shared_state.warnings = (*split, *status.warnings(following, apart_s))
 
     def _on_peer_message(self, incoming: PeerMessage) -> None:
         following = self.following
@@ -497,7 +502,7 @@ class Engine:
                 self._offers.on_holders(peer, message)
             case messages.VerifyRequest():
                 self._offers.on_verify_request(peer, message)
-            case messages.HistoryVerdict():
+            case messages.HistoryResult():
                 self._offers.on_verdict(peer, message)
             case messages.LossRequest() if peer in (following.other, self._ctx.me) and self.member.rank(peer):
                 following.loss_reporter.request()

@@ -28,7 +28,7 @@ from p2ptrain.strategies.diloco.messages import (
     MEMBERS_MAX,
     WAIT_MAX_S,
     Candidacy,
-    HistoryVerdict,
+    HistoryResult,
     Objection,
     Ready,
     Record,
@@ -145,7 +145,7 @@ class Following:
         """Have the replica set up other shared weights. `then` must enter the next state."""
         self.leader.resign()
         self._enter(State.OPENING)
-        self._ctx.board.changes += 1
+        self._ctx.shared_state.changes += 1
         request(then)
 
     def seek(self) -> None:
@@ -288,21 +288,21 @@ class Following:
         self._out.add(Note("found_spoilt", {"loss": loss} if math.isfinite(loss) else {}))
         for other in dict.fromkeys([holder, *self.member.present()[:MEMBERS_MAX]]):
             if other != self._ctx.me:
-                self._out.send(other, HistoryVerdict(holder, False, label.position.work, objection))
+                self._out.send(other, HistoryResult(holder, False, label.position.work, objection))
         return objection
 
     def overrule(self, peer: PeerId) -> None:
         """If this member is trusted, call that leader and its followers over."""
         if self.member.rank(self._ctx.me) and self.member.has_weights:
             for other in dict.fromkeys([peer, *self.member.present()[:MEMBERS_MAX]]):
-                self._out.send(other, HistoryVerdict(peer, is_good=False))
+                self._out.send(other, HistoryResult(peer, is_good=False))
 
     def call_over(self, peer: PeerId) -> None:
         """Ask a leader whose work is unproven to come here instead, so that the swarm is not left split."""
         member = self.member
         followers = member.present()[:MEMBERS_MAX] if member.rank(self._ctx.me) else []
         for other in dict.fromkeys([peer, *followers]) if member.has_weights else ():
-            self._out.send(other, HistoryVerdict(peer, is_good=False, is_unproven=True))
+            self._out.send(other, HistoryResult(peer, is_good=False, is_unproven=True))
 
     def lead_on(self) -> None:
         """Do what is due for a member that follows nobody."""
@@ -470,13 +470,13 @@ class Following:
             is_done=member.is_done,
             line=min(self._contributor.line, 1e12),
             trains=self.wants_place,
-            is_leaving=self._ctx.board.is_leaving,
+            is_leaving=self._ctx.shared_state.is_leaving,
             left_s=min(max(work.done_at - self._ctx.now, 0.0), WAIT_MAX_S),
             wants_snapshot=upstream is not None and upstream.wants_snapshot,
             work=upstream.own_work if upstream else 0,
             snapshot=snapshot,
             parts=parts,
-            relayed=sum(peer in members for peer in self._ctx.board.brief.relayed),
+            relayed=sum(peer in members for peer in self._ctx.shared_state.brief.relayed),
             kept=upstream.kept if upstream else b"",
             judges=member.judges,
         )

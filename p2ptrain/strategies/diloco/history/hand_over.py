@@ -24,7 +24,7 @@ PARTING_MAX_S: Seconds = 15.0
 """A member of a group stays for at most the second time, and only to save more work than the first."""
 
 
-class Stage(Enum):
+class Phase(Enum):
     STAYING = auto()
     PARTING = auto()
     """It leaves a group, and the aggregators fetch its last updates."""
@@ -39,7 +39,7 @@ class HandOver:
         self._following = following
         self._member = following.member
         self._contributor = contributor
-        self._stage = Stage.STAYING
+        self._stage = Phase.STAYING
         self._in_touch_at = self._parts_at = -math.inf
 
     def owes(self) -> bool:
@@ -47,21 +47,21 @@ class HandOver:
         following = self._following
         member = self._member
         ctx = self._member.ctx
-        if member.serves or not ctx.board.is_leaving:
-            self._stage = Stage.STAYING
+        if member.serves or not ctx.shared_state.is_leaving:
+            self._stage = Phase.STAYING
             following.wants_place = not (member.serves or self._has_sent_its_turn())
             return False
         if self._is_in_touch():
             self._in_touch_at = ctx.now
-        if self._stage is Stage.STAYING:
+        if self._stage is Phase.STAYING:
             self._begin()
-        if self._stage is Stage.PARTING:
+        if self._stage is Phase.PARTING:
             left_s = min(self._parts_at, self._contributor.sends_until) - ctx.now
             if left_s > 0:
                 member.out.after("part", left_s + 1e-3, lambda: None)
             else:
-                self._stage = Stage.DONE
-        if self._stage is Stage.SENDING:
+                self._stage = Phase.DONE
+        if self._stage is Phase.SENDING:
             self._contributor.hurry()
             is_ending = member.is_done and member.goal > 0  # the last cycle takes in everything
             # In a group, a member without new steps sends nothing, so no further round settles its work.
@@ -69,39 +69,39 @@ class HandOver:
             is_settled = self._contributor.settled >= CYCLES * member.fragments
             is_sent = is_settled or (is_in_group and not member.local_work)
             if member.has_ended or (is_sent and not is_ending):
-                self._stage = Stage.SERVING
+                self._stage = Phase.SERVING
             elif ctx.now - self._in_touch_at > GRACE_S or following.state is State.LOADING:
-                self._stage = Stage.DONE
-        if self._stage is Stage.SERVING and self._is_fetched():
-            self._stage = Stage.DONE
-            ctx.board.is_stranded &= not self._is_in_touch()
-        following.wants_place = self._stage is Stage.SENDING
-        return self._stage is not Stage.DONE
+                self._stage = Phase.DONE
+        if self._stage is Phase.SERVING and self._is_fetched():
+            self._stage = Phase.DONE
+            ctx.shared_state.is_stranded &= not self._is_in_touch()
+        following.wants_place = self._stage is Phase.SENDING
+        return self._stage is not Phase.DONE
 
     def _has_sent_its_turn(self) -> bool:
         """Return whether a member that waits for its next turn has nothing left to put into rounds."""
         member = self._member
         is_needed = member.local_work or member.is_done or member.is_overdue()
-        return member.ctx.board.awaits_turn and not is_needed
+        return member.ctx.shared_state.awaits_turn and not is_needed
 
     def _begin(self) -> None:
         following = self._following
         ctx = self._member.ctx
         members = following.record.members if following.record else ()
         has_company = any(peer != ctx.me and ctx.can_take_part(peer) for peer in members)
-        ctx.board.is_stranded = False
+        ctx.shared_state.is_stranded = False
         if following.state is State.FINISHED:
-            self._stage = Stage.SERVING
-            ctx.board.is_stranded = not self._is_fetched()
+            self._stage = Phase.SERVING
+            ctx.shared_state.is_stranded = not self._is_fetched()
         elif has_company and self._is_worth_parting():
-            self._stage = Stage.PARTING
+            self._stage = Phase.PARTING
             self._parts_at = ctx.now + PARTING_MAX_S
             self._contributor.send_early()
         elif has_company or following.is_outdated:
-            self._stage = Stage.DONE
+            self._stage = Phase.DONE
         else:
-            self._stage = Stage.SENDING
-            ctx.board.is_stranded = self._is_in_touch() or bool(following.election.servers)
+            self._stage = Phase.SENDING
+            ctx.shared_state.is_stranded = self._is_in_touch() or bool(following.election.servers)
             self._contributor.settled = 0
             following.ask()  # the leader hurries once it knows
 

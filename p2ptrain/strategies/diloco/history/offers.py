@@ -5,14 +5,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from p2ptrain.coordination.board import Counted
 from p2ptrain.coordination.contract import PeerMessage
+from p2ptrain.coordination.shared_state import Counted
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco.history import limits
 from p2ptrain.strategies.diloco.history.archiver import Archiver
-from p2ptrain.strategies.diloco.history.download import Outcome, SnapshotDownload
+from p2ptrain.strategies.diloco.history.download import SnapshotDownload, SnapshotTest
 from p2ptrain.strategies.diloco.history.election import SHUN_UNSENT_S
 from p2ptrain.strategies.diloco.history.evidence import (
     Evidence,
@@ -30,7 +30,7 @@ from p2ptrain.strategies.diloco.history.provisional import Provisional
 from p2ptrain.strategies.diloco.history.states import State, Upstream
 from p2ptrain.strategies.diloco.messages import (
     PARTS_MAX,
-    HistoryVerdict,
+    HistoryResult,
     Holders,
     Objection,
     SnapshotOffer,
@@ -109,7 +109,7 @@ class Offers:
             return
         upstream.heard = self._ctx.now
         self.is_too_large = (
-            member.serves and SNAPSHOT_BYTES * offer.parameters > self._ctx.board.brief.keep_bytes
+            member.serves and SNAPSHOT_BYTES * offer.parameters > self._ctx.shared_state.brief.keep_bytes
         )
         if self.is_too_large:
             following.give_up(shuns=True)
@@ -213,45 +213,47 @@ class Offers:
         members = member.history.latest.members if member.history.latest and is_recent else ()
         return list(filter(self._ctx.is_available, members))
 
-    def _on_tested(self, upstream: Upstream, offer: SnapshotOffer, signers: int, outcome: Outcome) -> None:
+    def _on_tested(
+        self, upstream: Upstream, offer: SnapshotOffer, signers: int, outcome: SnapshotTest
+    ) -> None:
         """Report what a snapshot's test has found, and take the snapshot if it is good."""
         following = self._following
         member = self._member
         download = following.download
         assert download is not None
-        if outcome is Outcome.NOT_SENT:
+        if outcome is SnapshotTest.NOT_SENT:
             return self.on_unsent(upstream.peer)
         if self.is_unsent and member.rank(upstream.peer):
             following.election.pardon(upstream.peer)
         self._unsent_since = math.inf
-        if outcome is Outcome.FAULTY:
+        if outcome is SnapshotTest.FAULTY:
             member.health.stop(MISCOMPUTES)
             return following.give_up()
         # Its rounds have gone on during the download. The next candidacies tell who is ahead now.
         their_work = max(offer.position.work, upstream.work)
         is_overtaken = following.leader.is_active and member.campaign_work > their_work
         rests_on_work = upstream.evidence is None and not (upstream.is_comparison or upstream.is_called)
-        if outcome is Outcome.GOOD and is_overtaken and rests_on_work:
+        if outcome is SnapshotTest.GOOD and is_overtaken and rests_on_work:
             return following.give_up()
         following.loss_reporter.report(upstream.peer, offer.position.digest, download.loss)
         objection = None
-        if outcome is Outcome.SPOILT:
+        if outcome is SnapshotTest.SPOILT:
             objection = following.object_to(upstream.peer, label_of(offer), download.loss)
         if upstream.asker is not None:
-            is_good = outcome is Outcome.GOOD
-            is_unproven = outcome is Outcome.UNPROVEN
-            verdict = HistoryVerdict(upstream.peer, is_good, offer.position.work, objection, is_unproven)
+            is_good = outcome is SnapshotTest.GOOD
+            is_unproven = outcome is SnapshotTest.UNPROVEN
+            verdict = HistoryResult(upstream.peer, is_good, offer.position.work, objection, is_unproven)
             self._out.send(upstream.asker, verdict)
-        if upstream.is_comparison and outcome is Outcome.GOOD:
+        if upstream.is_comparison and outcome is SnapshotTest.GOOD:
             holder = upstream.peer if upstream.kept else self._ctx.me
             following.object_to(holder, member.label, download.own_loss)
             self._archiver.keep_abandoned()
-        if upstream.kept or (upstream.is_comparison and outcome is Outcome.UNPROVEN):
+        if upstream.kept or (upstream.is_comparison and outcome is SnapshotTest.UNPROVEN):
             return following.give_up()  # the archiver decides on a rollback
-        if outcome is not Outcome.GOOD:
+        if outcome is not SnapshotTest.GOOD:
             following.snapshots.drop(offer)
             reason = "they are spoilt" if objection else "their loss does not bear their work out"
-            may_call = outcome is Outcome.UNPROVEN and upstream.asker is None and not upstream.is_called
+            may_call = outcome is SnapshotTest.UNPROVEN and upstream.asker is None and not upstream.is_called
             # The members of a branch that has just come back may not all have signed for it yet.
             if may_call and (upstream.peer in following.refused or not is_near(member, offer)):
                 following.call_over(upstream.peer)
@@ -260,7 +262,7 @@ class Offers:
         use_time(member, upstream.peer, offer, signers)
         self._provisional.on_snapshot(upstream.peer, label_of(offer))
         if member.serves and signers == 1 and (added := offer.position.work - member.history.tip.work) > 0:
-            self._ctx.board.count(Counted(offer.position.work, {upstream.peer: added}))
+            self._ctx.shared_state.count(Counted(offer.position.work, {upstream.peer: added}))
         then = partial(self._on_taken, upstream, offer, self._left_behind(offer))
         return following.open(partial(following.replica.take, offer), then)
 
@@ -355,7 +357,7 @@ class Offers:
             upstream.wants_snapshot = True
             following.try_(upstream)
 
-    def on_verdict(self, sender: PeerId, verdict: HistoryVerdict) -> None:
+    def on_verdict(self, sender: PeerId, verdict: HistoryResult) -> None:
         """Take a verdict as a verifier's answer, as an objection, or as a trusted member's order."""
         following = self._following
         member = self._member

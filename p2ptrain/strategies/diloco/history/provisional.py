@@ -58,7 +58,7 @@ class Provisional:
             self._prepare(record)
         opening = member.history.record(member.closed_by(record))
         before = member.history.position(record.round - 1)
-        if not workers or before is None or not all(map(member.ctx.board.brief.is_visitor, workers)):
+        if not workers or before is None or not all(map(member.ctx.shared_state.brief.is_visitor, workers)):
             return
         # An untrusted leader can name anybody as a member.
         is_believed = member.rank(record.author) or (is_current and self._ctx.me in record.members)
@@ -82,7 +82,7 @@ class Provisional:
 
     def _is_watched(self, record: Record) -> bool:
         judges = record.with_standing
-        return len(judges) > 1 or not all(map(self._ctx.board.brief.is_visitor, judges))
+        return len(judges) > 1 or not all(map(self._ctx.shared_state.brief.is_visitor, judges))
 
     def _begin(self, work: int, authors: list[PeerId], until: int) -> None:
         member = self._member

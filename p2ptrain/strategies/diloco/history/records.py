@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable
 from typing import cast
 
-from p2ptrain.coordination.board import Counted
 from p2ptrain.coordination.contract import PeerMessage
+from p2ptrain.coordination.shared_state import Counted
 from p2ptrain.protocol.limits import SIGNATURES_PER_S
 from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco.history import checks, limits
@@ -127,13 +127,13 @@ class Records:
         claims = dict(zip(others, filter(None, record.counted), strict=False)) | {record.author: record.own}
         if added > 0 and (total := sum(claims.values())):
             shares = {peer: added * count / total for peer, count in claims.items() if count}
-            self._ctx.board.count(Counted(record.work, shares))
+            self._ctx.shared_state.count(Counted(record.work, shares))
 
     def _book_workers(self, workers: list[PeerId], record: Record) -> None:
         self._member.rounds.on_counted(self._ctx.now, workers)
         if self._ctx.me in workers and (record.servers or len(record.members) > 1):
-            self._ctx.board.delivered_at = self._ctx.now
-            self._ctx.board.reached_server = bool(record.servers)
+            self._ctx.shared_state.delivered_at = self._ctx.now
+            self._ctx.shared_state.reached_server = bool(record.servers)
 
     def _on_followed(self, upstream: Upstream, record: Record, *, is_current: bool) -> None:
         member = self._member
@@ -144,7 +144,9 @@ class Records:
         upstream.takes_part = keeps_up if member.serves else is_current and self._ctx.me in record.members
         if (upstream.takes_part and not member.is_stalled) or behind > member.fragments:
             upstream.began = now
-        outranks = member.rank(self._ctx.me) > member.rank(upstream.peer) and not self._ctx.board.is_leaving
+        outranks = (
+            member.rank(self._ctx.me) > member.rank(upstream.peer) and not self._ctx.shared_state.is_leaving
+        )
         # An honest leader finishes the last cycle first.
         is_ending = 0 < record.final <= LONE_CYCLES * member.fragments and member.is_near_end
         is_due = outranks and behind <= 2 * member.overlap and not is_ending

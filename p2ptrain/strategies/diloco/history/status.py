@@ -75,7 +75,7 @@ def activity(following: Following) -> str:
     """Return what the member is doing, in words; empty if it trains alone."""
     member = following.member
     round_, digest = following.replica.check
-    if member.ctx.board.owes:
+    if member.ctx.shared_state.owes:
         return "handing over its work"
     if download := following.download:
         return "downloading the swarm's model" if download.is_downloading else "testing the swarm's model"
@@ -163,7 +163,7 @@ def warnings(following: Following, apart_s: Seconds) -> tuple[str, ...]:
     if apart_s > APART_S:
         reasons = list(following.refused.values())
         found.insert(0, REFUSES.format(reasons[-1]) if reasons else NOT_TAKEN)
-    kept = following.member.ctx.board.kept
+    kept = following.member.ctx.shared_state.kept
     if kept is not None and kept.cause is not None:
         found.append(KEEPS_LITTLE.format(kept.percent, *ADVICE[kept.cause]))
     if following.record is not None and following.member.is_stalled:
@@ -189,7 +189,7 @@ def _recent_rollback(member: Member) -> list[str]:
 
 def _failing(member: Member) -> list[str]:
     """Warn a member that fails, and those who can remove one."""
-    failing, me = member.ctx.board.failing, member.ctx.me
+    failing, me = member.ctx.shared_state.failing, member.ctx.me
     if me in failing:
         return [FAILS]
     if not (failing and member.rank(me)):

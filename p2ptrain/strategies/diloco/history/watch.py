@@ -8,7 +8,7 @@ from p2ptrain.strategies.diloco.history.audits import Audits
 from p2ptrain.strategies.diloco.history.following import Following
 from p2ptrain.strategies.diloco.history.states import State
 from p2ptrain.strategies.diloco.messages import WRITERS, Mean, Record
-from p2ptrain.strategies.diloco.rounds.auditor import Auditor, Verdict
+from p2ptrain.strategies.diloco.rounds.auditor import Auditor, AuditResult
 from p2ptrain.strategies.diloco.rounds.contributor import Contributor
 
 
@@ -52,7 +52,7 @@ class Watch:
             member.pieces.drop_found()
         self._notify(record)
 
-    def on_refused(self, verdict: Verdict) -> None:
+    def on_refused(self, verdict: AuditResult) -> None:
         self._contributor.forget()  # if most members went on, their history can still be replayed later
         self._following.replica.drop_unapplied()
         if self._leader:

@@ -20,7 +20,7 @@ HORIZON_MIN_S: Seconds = 60.0
 
 
 def left_bytes(member: Member) -> float:
-    meter = member.ctx.board.meter
+    meter = member.ctx.shared_state.meter
     if not meter.ends_at or member.serves:
         return math.inf
     if member.work.is_done:  # the last cycle must not wait for tomorrow
@@ -34,7 +34,7 @@ def is_spent(member: Member) -> bool:
 
 def rate(member: Member) -> float:
     """Return the bytes a second that the member can afford; 0 if it need not save."""
-    meter = member.ctx.board.meter
+    meter = member.ctx.shared_state.meter
     if not meter.ends_at or member.serves:
         return 0.0
     horizon_s = min(meter.ends_at - member.unix_time, member.work.done_at - member.ctx.now)

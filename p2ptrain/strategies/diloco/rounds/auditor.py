@@ -22,7 +22,7 @@ ASKS = 5
 AUDITS_MAX = 64
 
 
-class Verdict(Enum):
+class AuditResult(Enum):
     RIGHT = auto()
     WRONG = auto()
     UNPROVEN = auto()
@@ -39,7 +39,7 @@ class Audit:
     opening: Record
     digest: bytes
     mean: Mean
-    waiting: list[Callable[[Verdict], None]]
+    waiting: list[Callable[[AuditResult], None]]
     asks: int = 0
     parts: list[tuple[int, Piece]] = field(default_factory=list)
     unproven: tuple[int, ...] = ()
@@ -62,7 +62,7 @@ class Auditor:
         round_: int,
         mean: Mean,
         offered: int,
-        then: Callable[[Verdict], None],
+        then: Callable[[AuditResult], None],
         suspect: Callable[[], None] | None = None,
     ) -> None:
         """Test a mean that is stored here, and audit it only if it does not look honest.
@@ -72,14 +72,14 @@ class Auditor:
         """
         # The name alone is not enough: a leader could put it on any mean.
         if mean.slice.aggregator == self._ctx.me and mean.piece.blob in self._member.own_means:
-            return then(Verdict.RIGHT)
+            return then(AuditResult.RIGHT)
 
         def on_screened(reply: Checked | None) -> None:
             if reply is None or not (reply.has_passed or (suspect and reply.is_harmless)):
                 return self.audit(round_, mean, then)
             if suspect and not reply.has_passed:
                 suspect()
-            return then(Verdict.RIGHT)
+            return then(AuditResult.RIGHT)
 
         cosine = self._cosine(round_, mean, offered) if offered else None
         effect = Screen("", round_ % self._member.fragments, mean.slice.span, mean.piece.blob, cosine)
@@ -103,7 +103,7 @@ class Auditor:
         share = min(max(offered * held / max(1, mean.examples), 1 / UNLIKE_MAX), 1.0)
         return float(share**1.5 / members**0.5)
 
-    def audit(self, round_: int, mean: Mean, then: Callable[[Verdict], None]) -> None:
+    def audit(self, round_: int, mean: Mean, then: Callable[[AuditResult], None]) -> None:
         """Recompute a mean that is stored here, and accuse its aggregator if it is wrong."""
         history = self._member.history
         key = (round_, mean.slice.aggregator)
@@ -118,7 +118,7 @@ class Auditor:
             or len(self._audits) >= AUDITS_MAX
             or mean.slice not in opening.slices
         ):
-            then(Verdict.UNPROVEN)
+            then(AuditResult.UNPROVEN)
         else:
             audit = self._audits[key] = Audit(opening, digest, mean, [then])
             self._ask(audit)
@@ -129,7 +129,7 @@ class Auditor:
             return
         # Silence is no offence: its uplink may have failed.
         if audit.asks >= ASKS or not self._ctx.is_available(aggregator):
-            return self._end(audit, Verdict.UNPROVEN)
+            return self._end(audit, AuditResult.UNPROVEN)
         audit.asks += 1
         self._out.send(aggregator, Challenge(audit.opening.round))
         key = f"audit:{audit.opening.round}:{short(aggregator)}"
@@ -152,9 +152,9 @@ class Auditor:
         parts = [(peer, max(1, examples), update) for peer, examples, update in found if update is not None]
         # A mean other than the aggregator's own may be the leader's lie, so nobody is accused.
         if proof.result != audit.mean.piece or not parts:
-            return self._end(audit, Verdict.UNPROVEN)
+            return self._end(audit, AuditResult.UNPROVEN)
         if not all(member.fits(update, audit.mean.slice) for *_, update in parts):
-            return self._end(audit, Verdict.UNPROVEN)
+            return self._end(audit, AuditResult.UNPROVEN)
         audit.parts = [(examples, update) for _, examples, update in parts]
         audit.unproven = opening.unproven_among([peer for peer, *_ in parts])
         audit.missing = len(parts)
@@ -165,7 +165,7 @@ class Auditor:
 
     def _on_pulled(self, audit: Audit, has_arrived: bool) -> None:
         if not has_arrived:
-            return self._end(audit, Verdict.UNPROVEN)
+            return self._end(audit, AuditResult.UNPROVEN)
         audit.missing -= 1
         if audit.missing == 0:
             parts = tuple((examples, piece.blob) for examples, piece in audit.parts)
@@ -191,12 +191,12 @@ class Auditor:
             self._out.add(
                 Accuse(aggregator, Offence.BAD_WEIGHTS, "a mean that its contributions do not give")
             )
-            return self._end(audit, Verdict.WRONG)
+            return self._end(audit, AuditResult.WRONG)
         # A correct mean of a few accomplices proves nothing.
         has_majority = 2 * len(audit.parts) >= len(audit.opening.weighed)
-        return self._end(audit, Verdict.RIGHT if reply and has_majority else Verdict.UNPROVEN)
+        return self._end(audit, AuditResult.RIGHT if reply and has_majority else AuditResult.UNPROVEN)
 
-    def _end(self, audit: Audit, verdict: Verdict) -> None:
+    def _end(self, audit: Audit, verdict: AuditResult) -> None:
         key = audit.opening.round, audit.mean.slice.aggregator
         if self._audits.get(key) is audit:
             del self._audits[key]

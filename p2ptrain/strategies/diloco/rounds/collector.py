@@ -9,7 +9,7 @@ from functools import partial
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco.messages import Aggregated, Mean, Recall, Record, Slice
 from p2ptrain.strategies.diloco.rounds import schedule
-from p2ptrain.strategies.diloco.rounds.auditor import Auditor, Verdict
+from p2ptrain.strategies.diloco.rounds.auditor import Auditor, AuditResult
 from p2ptrain.strategies.diloco.rounds.followers import Followers
 from p2ptrain.strategies.diloco.state.member import Member
 
@@ -154,7 +154,7 @@ class Collector:
         if 2 * message.late >= len(open_.record.weighed):
             open_.late += 1
         if message.result is None or not member.fits(message.result, slice_):
-            return self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
+            return self._on_verdict(open_, slice_, None, AuditResult.UNPROVEN)
         mean = Mean(slice_, message.result, message.holds, message.examples)
         judged = partial(self._on_verdict, open_, slice_, mean)
 
@@ -162,7 +162,7 @@ class Collector:
             if has_arrived and self._is_waiting(open_):
                 self._auditor.screen(message.round, mean, self._offered(message.round), judged)
             else:
-                judged(Verdict.UNPROVEN)
+                judged(AuditResult.UNPROVEN)
 
         # A record names only means that the leader holds, so no aggregator can withhold one later.
         timeout_s = open_.record.deadline_s + 1
@@ -174,15 +174,15 @@ class Collector:
         for open_ in list(self.open.values()):
             for slice_ in [one for one in open_.pending if one.aggregator == peer]:
                 open_.excused.append(slice_)
-                self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
+                self._on_verdict(open_, slice_, None, AuditResult.UNPROVEN)
 
     def _is_waiting(self, open_: OpenRound) -> bool:
         return self.open.get(open_.record.round) is open_ and open_.state is not RoundState.COMPLETE
 
-    def _on_verdict(self, open_: OpenRound, slice_: Slice, mean: Mean | None, verdict: Verdict) -> None:
+    def _on_verdict(self, open_: OpenRound, slice_: Slice, mean: Mean | None, verdict: AuditResult) -> None:
         if not self._is_waiting(open_) or open_.pending.pop(slice_, None) is None:
             return
-        if mean is not None and verdict is Verdict.RIGHT:
+        if mean is not None and verdict is AuditResult.RIGHT:
             open_.means[slice_] = mean
         has_half = 2 * len(open_.means) >= len(open_.record.slices)
         if not open_.pending:

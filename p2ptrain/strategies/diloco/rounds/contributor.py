@@ -352,7 +352,7 @@ class Contributor:
         ctx = self._ctx
         if aggregator != ctx.me and not ctx.membership.connected(aggregator):
             return Cause.UNREACHED
-        return Cause.RELAY if aggregator in ctx.board.brief.relayed else Cause.LATE
+        return Cause.RELAY if aggregator in ctx.shared_state.brief.relayed else Cause.LATE
 
     def on_missed(self, record: Record) -> None:
         """Book a round that a record has closed without an update from this member."""

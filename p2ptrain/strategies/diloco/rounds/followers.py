@@ -134,7 +134,7 @@ class Followers:
     def successor(self) -> PeerId | None:
         """Return the follower that should lead in place of this member, if any."""
         rank = self._member.rank
-        if not self._ctx.board.brief.trusted:
+        if not self._ctx.shared_state.brief.trusted:
             return None
         staying = [peer for peer in self.current() if not self.said(peer).is_leaving]
         best = max(staying, key=rank, default=self._ctx.me)

@@ -201,7 +201,7 @@ class Judge:
     def _open_cases(self, record: Record, ring: Sequence[PeerId]) -> Collection[PeerId]:
         """Return the visitors that need this member's verdict, wherever they are in the ring."""
         me, standing = self._ctx.me, dict.fromkeys(record.with_standing)
-        if not self._ctx.board.brief.is_visitor(me):
+        if not self._ctx.shared_state.brief.is_visitor(me):
             return dict.fromkeys(filter(self._member.is_visitor, record.members))
         if me not in standing:
             return ()
@@ -249,7 +249,7 @@ class Judge:
     def _deciders(self, record: Record) -> list[PeerId]:
         """Return the leader, and any trusted member that is about to take over and will not take its word."""
         member = self._member
-        trusted = () if member.rank(record.leader) else self._ctx.board.brief.trusted
+        trusted = () if member.rank(record.leader) else self._ctx.shared_state.brief.trusted
         return [record.leader, *filter(member.is_present, trusted)]
 
     # -- whom to check, and when -------------------------------------------------------------------------

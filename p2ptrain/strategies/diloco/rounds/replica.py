@@ -13,7 +13,7 @@ from p2ptrain.protocol.inputs import Shared
 from p2ptrain.protocol.shared_effects import Apply, LocalChange, OpenShared
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategies.diloco.messages import Mean, Position, Record, SnapshotOffer, Term
-from p2ptrain.strategies.diloco.rounds.auditor import Auditor, Verdict
+from p2ptrain.strategies.diloco.rounds.auditor import Auditor, AuditResult
 from p2ptrain.strategies.diloco.rounds.contributor import Contributor
 from p2ptrain.strategies.diloco.rounds.schedule import is_crowded
 from p2ptrain.strategies.diloco.state.ancestry import Label
@@ -41,7 +41,7 @@ class Listener(Protocol):
     def on_applied(self, record: Record) -> None:
         """A record is in the weights."""
 
-    def on_refused(self, verdict: Verdict) -> None:
+    def on_refused(self, verdict: AuditResult) -> None:
         """The leader's next record has a mean that looks dishonest and was not proved right."""
 
     def on_suspicious(self, record: Record, mean: Mean) -> None:
@@ -275,12 +275,12 @@ class Replica:
                 round_, mean, self.offered(round_), partial(self._on_verdict, download), suspect
             )
         else:  # the leader has screened it, and so have the members that took part
-            self._on_verdict(download, Verdict.RIGHT)
+            self._on_verdict(download, AuditResult.RIGHT)
 
-    def _on_verdict(self, download: Download, verdict: Verdict) -> None:
+    def _on_verdict(self, download: Download, verdict: AuditResult) -> None:
         if not self._is_wanted(download):
             return
-        if verdict is not Verdict.RIGHT and not self._trusts_leader():
+        if verdict is not AuditResult.RIGHT and not self._trusts_leader():
             return self._listener.on_refused(verdict)
         download.missing -= 1
         if download.missing == 0:

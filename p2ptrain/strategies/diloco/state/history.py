@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from p2ptrain.strategies.diloco.messages import Position, Record
 
 
-class History:
+class RecordLog:
     """Keeps the last `length` records for members that have missed them.
 
     applied: the position of the shared weights, counting requests that the trainer has yet to finish.

@@ -19,7 +19,7 @@ from p2ptrain.strategies.diloco.messages import Record, Slice
 from p2ptrain.strategies.diloco.state.ancestry import LONG_AGO, Label
 from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot, StoredCatalogue
 from p2ptrain.strategies.diloco.state.health import HealthState
-from p2ptrain.strategies.diloco.state.history import History
+from p2ptrain.strategies.diloco.state.history import RecordLog
 from p2ptrain.strategies.diloco.state.outbox import Outbox
 from p2ptrain.strategies.diloco.state.pieces import Pieces
 from p2ptrain.strategies.diloco.state.rises import Measured, has_rate_risen, has_risen
@@ -144,7 +144,7 @@ class Member:
     fragments: int
     out: Outbox
     pieces: Pieces
-    history: History
+    history: RecordLog
     standings: Standings
     sent: SentWork
     health: HealthState
@@ -180,7 +180,7 @@ class Member:
     ) -> Member:
         fragments = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN))
         out = Outbox(ctx.me)
-        history = History(REPLAY_CYCLES * fragments)
+        history = RecordLog(REPLAY_CYCLES * fragments)
         kept = StoredCatalogue.decode(stored)
         return cls(
             ctx,
@@ -288,15 +288,17 @@ class Member:
 
     def store(self) -> None:
         """Have the catalogue written, with the standings, if either has changed."""
-        board = self.ctx.board
+        shared_state = self.ctx.shared_state
         stored = self.catalogue
         if self.retained or self.standings.held or self.confirmed is not None:
             standing = tuple(self.standings.held)
             stored = StoredCatalogue(
                 **asdict(stored), retained=self.retained, standing=standing, confirmed=self.confirmed
             )
-        if (data := stored.encode()) != board.catalogue and (board.catalogue or stored != Catalogue()):
-            board.set_catalogue(data)
+        if (data := stored.encode()) != shared_state.catalogue and (
+            shared_state.catalogue or stored != Catalogue()
+        ):
+            shared_state.set_catalogue(data)
             self.out.add(StoreCatalogue(data))
 
     @property
@@ -305,7 +307,7 @@ class Member:
 
     @property
     def unix_time(self) -> Seconds:
-        return self.ctx.now + self.ctx.board.brief.clock_s
+        return self.ctx.now + self.ctx.shared_state.brief.clock_s
 
     def fragments_for(self, parameters: int) -> int:
         return max(1, min(self.rule.fragments, parameters // FRAGMENT_VALUES_MIN))
@@ -394,12 +396,12 @@ class Member:
         return not self.ctx.membership.trains(peer)
 
     def rank(self, peer: PeerId) -> Rank:
-        if peer not in self.ctx.board.brief.trusted:
+        if peer not in self.ctx.shared_state.brief.trusted:
             return Rank.STRANGER
         return Rank.TRUSTED_SERVER if self.is_server(peer) else Rank.TRUSTED
 
     def is_visitor(self, peer: PeerId) -> bool:
-        return peer != self.ctx.me and self.ctx.board.brief.is_visitor(peer)
+        return peer != self.ctx.me and self.ctx.shared_state.brief.is_visitor(peer)
 
     def believed_step_s(self, peer: PeerId, claimed_s: Seconds) -> Seconds:
         """Return a member's time for a step. A visitor's is no shorter than was planned or checked."""

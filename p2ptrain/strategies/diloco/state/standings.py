@@ -62,7 +62,7 @@ class Standings:
 
     def on_record(self, record: Record, *, is_current: bool) -> None:
         """Take a trusted leader's word. Another's only adds standing, and trusted members ignore it."""
-        me, trusted = self._ctx.me, self._ctx.board.brief.trusted
+        me, trusted = self._ctx.me, self._ctx.shared_state.brief.trusted
         for peer in record.members if is_current else ():
             remember(self._seen_at, peer, self._ctx.now, STANDING_MAX)
         is_trusted = record.author in trusted
@@ -95,7 +95,7 @@ class Standings:
             self._believe(judge, verdict)
 
     def _decide(self, peer: PeerId, found: Mapping[PeerId, SpotVerdict], voters: int) -> None:
-        trusted = [said for judge, said in found.items() if judge in self._ctx.board.brief.trusted]
+        trusted = [said for judge, said in found.items() if judge in self._ctx.shared_state.brief.trusted]
         heard = trusted or list(found.values())
         against = sum(not one.passes for one in heard)
         passing = len(heard) - against
@@ -118,7 +118,7 @@ class Standings:
         return [peer for peer in members if not (self.has(peer) or peer in self._passed)]
 
     def _is_visitor(self, peer: PeerId) -> bool:
-        return self._ctx.board.brief.is_visitor(peer)
+        return self._ctx.shared_state.brief.is_visitor(peer)
 
     def _admit(self, peer: PeerId, *, has_standing: bool) -> None:
         """Let a member's updates count. One that has standing keeps it while it slows down."""

@@ -57,5 +57,5 @@ class RateHint:
             self.text = ""
         if not self.text:
             self._best = min(self._best, own.loss)
-        ctx.board.rate_hint = self.text
+        ctx.shared_state.rate_hint = self.text
         return [Note("rate_too_high", {"hint": self.text})] if self.text and not had_hint else []

@@ -7,15 +7,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context, Event, PeerMessage, Strategy
-from p2ptrain.coordination.gauges import Gauges
 from p2ptrain.coordination.pair_exchange import Busy, Swap
+from p2ptrain.coordination.stats import Stats
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, OptimizerState, Send
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.gossip.race import rule
 from p2ptrain.strategies.gossip.race.racer import INITIAL, TAG, TICK_S, Racer, State
 from p2ptrain.strategies.gossip.race.rule import Path
-from p2ptrain.strategies.gossip.race.team import HEARD_MAX, Standing, mates_of
+from p2ptrain.strategies.gossip.race.team import HEARD_MAX, RaceRank, mates_of
 
 RACING = b"racing"
 """The memory of a member whose weights are a candidate's."""
@@ -30,7 +30,7 @@ class Gossip(Strategy, Protocol):
 class Result(Struct, frozen=True):
     """This member's last standing, the steps that the race took here, and other members' results."""
 
-    standing: Standing
+    standing: RaceRank
     steps: int
     others: dict[PeerId, Path]
 
@@ -67,8 +67,8 @@ class Opening:
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
-            case PeerMessage(sender=sender, message=Standing() as standing):
-                return self._on_standing(ctx, sender, standing) if ctx.trusts(sender) else []
+            case PeerMessage(sender=sender, message=RaceRank() as race_rank):
+                return self._on_standing(ctx, sender, race_rank) if ctx.trusts(sender) else []
             case _ if self._result is not None:
                 return self._gossip.handle(ctx, event)
             case PeerMessage(sender=sender, message=Swap(number=number)):
@@ -76,32 +76,32 @@ class Opening:
             case _:
                 return self._after(ctx, self._racer.handle(ctx, event))
 
-    def _on_standing(self, ctx: Context, sender: PeerId, standing: Standing) -> list[Effect]:
-        is_news = standing.has_ended and sender not in self._others and len(self._others) < HEARD_MAX
+    def _on_standing(self, ctx: Context, sender: PeerId, race_rank: RaceRank) -> list[Effect]:
+        is_news = race_rank.has_ended and sender not in self._others and len(self._others) < HEARD_MAX
         if is_news:
-            self._others[sender] = standing.path
+            self._others[sender] = race_rank.path
         if self._result is None:
-            return self._after(ctx, self._racer.on_standing(ctx, sender, standing))
-        if standing.has_ended and not is_news:
+            return self._after(ctx, self._racer.on_standing(ctx, sender, race_rank))
+        if race_rank.has_ended and not is_news:
             return []
-        ctx.board.race = _describe(ctx, self._result)
+        ctx.shared_state.race = _describe(ctx, self._result)
         return [Send(sender, self._result.standing), *self._gossip.change_rate(self._result.lr_scale)]
 
     def _after(self, ctx: Context, raced: list[Effect]) -> list[Effect]:
         """Add to the racer's effects the start of averaging, if the race has just ended."""
         racer = self._racer
         if racer.state is not State.ENDED:
-            ctx.board.race = racer.describe()
+            ctx.shared_state.race = racer.describe()
             return raced
         result = Result(racer.standing(ctx), racer.own.step, self._others)
         ready = replace(self._ready, step=racer.own.step, samples=racer.own.samples, memory=b"")
-        ctx.pacing.gauges = Gauges(ready)  # or the race's waits would count as the cost of an exchange
+        ctx.pacing.stats = Stats(ready)  # or the race's waits would count as the cost of an exchange
         back = Adopt(TAG, INITIAL, OptimizerState.RESET, result.lr_scale)
         return [*raced, back, *self._begin_averaging(ctx, result, ready)]
 
     def _begin_averaging(self, ctx: Context, result: Result, ready: inputs.TrainerReady) -> list[Effect]:
         self._result = result
-        ctx.board.race = _describe(ctx, result)
+        ctx.shared_state.race = _describe(ctx, result)
         self._gossip.follow_race(result.steps, result.lr_scale)
         peers = dict.fromkeys([*mates_of(ctx), *filter(ctx.is_partner, ctx.membership.audience(ctx.now))])
         return [*(Send(peer, result.standing) for peer in peers), *self._gossip.start(ctx, ready)]

@@ -37,7 +37,7 @@ from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, short
 from p2ptrain.strategies.gossip.averaging import ALONE, MINE, MIX
 from p2ptrain.strategies.gossip.race import rule
 from p2ptrain.strategies.gossip.race.rule import CANDIDATES, HEATS, Path
-from p2ptrain.strategies.gossip.race.team import Entry, Standing, Team, mates_of
+from p2ptrain.strategies.gossip.race.team import Entry, RaceRank, Team, mates_of
 
 INITIAL, START, MEAN = ALONE, MINE, MIX
 """The race's first weights, the heat's, and a candidate's mean. Averaging reuses the slots."""
@@ -90,9 +90,9 @@ class Racer:
         kept = [] if is_repeated else [copy_to(TAG, INITIAL, OWN)]
         return [*kept, copy_to(TAG, START, INITIAL), *self._tick(ctx)]
 
-    def standing(self, ctx: Context) -> Standing:
+    def standing(self, ctx: Context) -> RaceRank:
         entries = tuple(self._entries.values()) if ctx.manifest.has_comparable_losses else ()
-        return Standing(self.path, entries, self.state is State.ENDED)
+        return RaceRank(self.path, entries, self.state is State.ENDED)
 
     def describe(self) -> str:
         doing = {
@@ -103,9 +103,9 @@ class Racer:
         }
         return f"heat {len(self.path) + 1} of {HEATS}, {doing.get(self.state)}"
 
-    def on_standing(self, ctx: Context, sender: PeerId, standing: Standing) -> list[Effect]:
+    def on_standing(self, ctx: Context, sender: PeerId, race_rank: RaceRank) -> list[Effect]:
         greeting = [] if self._team.knows(sender) else [Send(sender, self.standing(ctx))]
-        self._team.hear(ctx, sender, standing)
+        self._team.hear(ctx, sender, race_rank)
         return [*greeting, *self._go_on_if_idle(ctx)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -174,7 +174,7 @@ class Racer:
             return self._try(ctx, (*self.path, 0))
         if self.state is not State.WAITING:
             self.state = State.WAITING
-            self._deadline = ctx.now + GRACE_S + 2 * self._heat_steps(ctx) * ctx.pacing.gauges.step_s
+            self._deadline = ctx.now + GRACE_S + 2 * self._heat_steps(ctx) * ctx.pacing.stats.step_s
         if ctx.now < self._deadline:
             return []
         for peer in awaited:
@@ -272,4 +272,4 @@ class Racer:
 
 
 def _judge(ctx: Context, tag: str, weights: Ref) -> Evaluate:
-    return Evaluate(tag, (START, weights), examples_max=JUDGED_BATCHES * ctx.pacing.gauges.batch)
+    return Evaluate(tag, (START, weights), examples_max=JUDGED_BATCHES * ctx.pacing.stats.batch)

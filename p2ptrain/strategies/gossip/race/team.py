@@ -11,7 +11,7 @@ from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.gossip.race.rule import CANDIDATES, HEATS, Path, scale_of
 
 SILENT_S: Seconds = 4.0
-"""A member that says nothing for this long has left the race. Each repeats its `Standing` every second."""
+"""A member that says nothing for this long has left the race. Each repeats its `RaceRank` every second."""
 
 HEARD_MAX = 64
 
@@ -30,7 +30,7 @@ class Entry(Struct, frozen=True, array_like=True):
     change: Number = 0.0
 
 
-class Standing(Message, frozen=True):
+class RaceRank(Message, frozen=True):
     """The leaders that the sender has chosen, and its own entries. If `has_ended`, the path is its result."""
 
     path: WirePath = ()
@@ -49,12 +49,12 @@ class Team:
     """The newest standings of other members."""
 
     def __init__(self) -> None:
-        self._heard: dict[PeerId, tuple[Standing, Seconds]] = {}
+        self._heard: dict[PeerId, tuple[RaceRank, Seconds]] = {}
         self._seated: dict[PeerId, None] = {}
         self._dropped: dict[PeerId, None] = {}
 
-    def hear(self, ctx: Context, sender: PeerId, standing: Standing) -> None:
-        remember(self._heard, sender, (standing, ctx.now), HEARD_MAX)
+    def hear(self, ctx: Context, sender: PeerId, race_rank: RaceRank) -> None:
+        remember(self._heard, sender, (race_rank, ctx.now), HEARD_MAX)
         if ctx.manifest.has_comparable_losses and sender in mates_of(ctx):
             remember(self._seated, sender, None, HEARD_MAX)
 
@@ -80,9 +80,9 @@ class Team:
         """Return whether a member has tried a candidate, or is in its heat or about to enter it."""
         if peer in self._dropped or peer not in self._heard or not ctx.trusts(peer):
             return False
-        standing, heard_at = self._heard[peer]
-        is_racing = ctx.is_partner(peer) and ctx.now - heard_at < SILENT_S and not standing.has_ended
-        is_near = standing.path in (candidate[:-1], candidate[:-2])
+        race_rank, heard_at = self._heard[peer]
+        is_racing = ctx.is_partner(peer) and ctx.now - heard_at < SILENT_S and not race_rank.has_ended
+        is_near = race_rank.path in (candidate[:-1], candidate[:-2])
         return (is_racing and is_near) or self.entry_of(peer, candidate) is not None
 
     def result(self, ctx: Context, *, is_new: bool) -> Path | None:
@@ -93,7 +93,7 @@ class Team:
         ended = {
             peer: one.path for peer, (one, _) in self._heard.items() if one.has_ended and ctx.trusts(peer)
         }
-        paths = [path for peer, path in ended.items() if peer in ctx.board.brief.trusted]
+        paths = [path for peer, path in ended.items() if peer in ctx.shared_state.brief.trusted]
         if ended and not paths:
             mates = mates_of(ctx)
             paths = [ended[peer] for peer in mates if peer in ended]

@@ -23,7 +23,7 @@ class PeerPreferences(Struct, frozen=True, omit_defaults=True):
     banned: bool = False
 
 
-class PeerBook:
+class PeerRegistry:
     """The user's aliases and bans for all swarms. A change is saved before it takes effect.
 
     Raises:
@@ -74,7 +74,7 @@ class PeerBook:
 
 
 def apply_peer_command(
-    folder: SwarmFolder, book: PeerBook, here: PeerId, command: PeerCommand, names: Mapping[str, str]
+    folder: SwarmFolder, book: PeerRegistry, here: PeerId, command: PeerCommand, names: Mapping[str, str]
 ) -> tuple[PeerId, Done]:
     """Apply a ban or an alias, and return the peer and a confirmation. `names` are a running daemon's.
 

@@ -5,7 +5,7 @@ from collections import deque
 from statistics import median
 
 from p2ptrain.coordination import gain
-from p2ptrain.coordination.outcomes import Outcome
+from p2ptrain.coordination.outcomes import ExchangeResult
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Trained, TrainerReady
@@ -30,7 +30,7 @@ WHOLE_BELOW = 1.5
 """Less than `HALVES_FROM`, so that one member who comes and goes does not switch all batches."""
 
 
-class Gauges:
+class Stats:
     def __init__(self, member: Member, ready: TrainerReady, *, scales_batch: bool) -> None:
         self._member = member
         self._ctx = member.ctx
@@ -129,10 +129,10 @@ class Gauges:
         if self._critical_tokens:
             planned = gain.signal_share(self._ctx.manifest.step_tokens, self._critical_tokens)
             return pace * gain.speedup(batches / pace, planned, cycles or math.inf)
-        gauges = self._ctx.pacing.gauges
-        if (signal := gauges.signal) is None:
+        stats = self._ctx.pacing.stats
+        if (signal := stats.signal) is None:
             return None
-        apart = gauges.steps_apart or 0.0
+        apart = stats.steps_apart or 0.0
         shared = signal + (1 - signal) * apart / (apart + DRIFT_STEPS)
         return pace * gain.synchronous(batches / pace, shared)
 
@@ -148,7 +148,7 @@ class Gauges:
         self._was_held |= any(has_bit(mean.holds, index) for mean in record.means)
         self._has_merged |= any(int.from_bytes(mean.holds, "little") & ~(1 << index) for mean in record.means)
         if record.round % member.fragments == 0 and not self._work.is_done:
-            pacing.outcomes.on_receipt(Outcome.USED if self._was_held else Outcome.NOT_RECEIVED)
+            pacing.outcomes.on_receipt(ExchangeResult.USED if self._was_held else ExchangeResult.NOT_RECEIVED)
             if self._has_merged:
                 pacing.on_cycle(len(opening.members))
             self._was_held = self._has_merged = False

@@ -35,11 +35,11 @@ def name_of(peer: PeerId) -> bytes:
 
 def stands_on_history(ctx: Context, peer: PeerId) -> bool:
     """Return whether this member must not trade the weights of a history for those of an untrusted one."""
-    trusted = ctx.board.brief.trusted
+    trusted = ctx.shared_state.brief.trusted
     return ctx.manifest.has_history and ctx.me in trusted and peer not in trusted
 
 
-class Company:
+class Participants:
     """One member's view of the others, from the moment when it ends. `update` renews it.
 
     ended: what the members in reach say that have ended for the same goal.
@@ -111,11 +111,11 @@ class Company:
         ctx.reports.featured = self.chooser
 
     def place_of(self, peer: PeerId) -> tuple[bool, PeerId]:
-        return peer not in self._ctx.board.brief.trusted, peer
+        return peer not in self._ctx.shared_state.brief.trusted, peer
 
     def _order(self) -> Iterator[PeerId]:
         ctx = self._ctx
-        trusted = [peer for peer in ctx.board.brief.trusted if peer in ctx.membership.trainers]
+        trusted = [peer for peer in ctx.shared_state.brief.trusted if peer in ctx.membership.trainers]
         return chain(sorted(trusted), (peer for peer in ctx.membership.trainers if peer not in trusted))
 
     def _is_here(self, peer: PeerId) -> bool:
@@ -164,7 +164,7 @@ class Company:
         """
         results = {peer: end.result.offer.blob for peer, end in self.ended.items() if end.result}
         holders = Counter(results.values())
-        trusted = self._ctx.board.brief.trusted
+        trusted = self._ctx.shared_state.brief.trusted
         others = len(self.ended) + len(self._awaited)
 
         def rank(peer: PeerId) -> tuple[bool, bool, int]:

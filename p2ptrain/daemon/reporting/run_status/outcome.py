@@ -16,7 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from p2ptrain.control.overview import Outcome
-from p2ptrain.daemon.reporting.run_summary import curve
+from p2ptrain.daemon.reporting.run_status import curve
 from p2ptrain.protocol.types import PeerId, peer_from_text
 
 TRUSTED, INVITED, VISITOR = range(3)

@@ -10,5 +10,5 @@ It is only for display: the node never reads it.
     outcome.py       whether it has ended for the swarm, and whose word says how
     service.py       watches the node, and stores the account
 
-`display/run_summary.py` puts it into words.
+`display/run_status.py` puts it into words.
 """

@@ -12,8 +12,8 @@ def given(options: dict[str, Any]) -> dict[str, Any]:
     return {name: options[name] for name in NAMES if options.get(name) is not None}
 
 
-def wishes(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of `Wishes` that the options give."""
+def plan_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of `PlanOptions` that the options give."""
     from p2ptrain.planning.group import Group
 
     told = {name: value for name, value in given(options).items() if name in Group.__struct_fields__}

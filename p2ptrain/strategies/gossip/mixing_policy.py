@@ -12,7 +12,7 @@ from p2ptrain.strategies.gossip.averaging import Averaging
 from p2ptrain.strategies.gossip.config import Config
 
 
-class Verdict:
+class MixingPolicy:
     """Applies the swarm's settings to the tests of `Averaging`."""
 
     def __init__(self, config: Config, averaging: Averaging) -> None:

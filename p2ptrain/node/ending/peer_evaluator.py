@@ -8,18 +8,18 @@ The strategy does not notice these downloads. They take none of its places, and 
 
 import math
 
+from p2ptrain.coordination.comparison import metrics_of
 from p2ptrain.coordination.contract import fetch_s
-from p2ptrain.coordination.figures import figure_of
 from p2ptrain.node.ending.contract import Parts
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, SendReport
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.protocol.messages import VERDICTS_MAX, Offer, Report, Verdict, verdict_name
+from p2ptrain.protocol.messages import VERDICTS_MAX, Offer, PeerEvaluation, Report, weights_name
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
 
-VERDICT_TAG = "node:verdict"
+EVALUATION_TAG = "node:verdict"
 
 BYTES_PER_S, BYTES_AT_ONCE = 2000.0, 32 * MIB
 """Downloads during a run take under 0.2 GB a day, and none is of a large model."""
@@ -31,7 +31,7 @@ PARTNERS_MAX = VERDICTS_MAX - 1
 """One verdict is on the member's own best weights."""
 
 
-class Verdicts:
+class PeerEvaluator:
     """One member's verdicts on the weights that others offer. It checks one offer at a time."""
 
     def __init__(self, parts: Parts) -> None:
@@ -39,8 +39,8 @@ class Verdicts:
         self._run = parts.run
         self._blobs = parts.blobs
         self._requests = parts.requests
-        self._requests.expect(VERDICT_TAG, self._on_evaluated)
-        self._given: dict[PeerId, Verdict] = {}
+        self._requests.expect(EVALUATION_TAG, self._on_evaluated)
+        self._given: dict[PeerId, PeerEvaluation] = {}
         self._tried: dict[PeerId, BlobId] = {}
         self._bytes = TokenBucket(BYTES_PER_S, BYTES_AT_ONCE)
         self._rests_until: Seconds = -math.inf
@@ -48,7 +48,7 @@ class Verdicts:
         self._borrowed: BlobId | None = None
 
     @property
-    def given(self) -> tuple[Verdict, ...]:
+    def given(self) -> tuple[PeerEvaluation, ...]:
         return tuple(self._given.values())
 
     def cancel(self) -> None:
@@ -93,7 +93,7 @@ class Verdicts:
     def _begin(self, peer: PeerId, offer: Offer) -> list[Effect]:
         ctx = self._ctx
         if ctx.holds(offer.blob):
-            return [Evaluate(VERDICT_TAG, (offer.blob,))]
+            return [Evaluate(EVALUATION_TAG, (offer.blob,))]
         fetch = Fetch(offer.blob, offer.size_bytes, (peer,), fetch_s(offer.size_bytes))
         is_possible = ctx.membership.reachable(peer, ctx.now) and not self._blobs.refusal(fetch)
         if not is_possible or self._blobs.is_fetching(offer.blob) or not self._pays_for(offer):
@@ -109,7 +109,7 @@ class Verdicts:
     def _on_fetched(self, event: Fetched | FetchFailed) -> list[Effect]:
         if isinstance(event, FetchFailed):  # its author may have better weights by now
             return self._end(None)
-        return [Evaluate(VERDICT_TAG, (event.blob,))]
+        return [Evaluate(EVALUATION_TAG, (event.blob,))]
 
     def _on_evaluated(self, event: Evaluated | LearnFailed) -> list[Effect]:
         if not isinstance(event, Evaluated):
@@ -123,8 +123,8 @@ class Verdicts:
         author, borrowed = self._author, self._borrowed
         self._author = self._borrowed = None
         if author is not None and event is not None and math.isfinite(event.losses[0]):
-            figure = figure_of(event)
-            verdict = Verdict(verdict_name(self._tried[author]), figure.loss, figure.accuracy)
+            metrics = metrics_of(event)
+            verdict = PeerEvaluation(weights_name(self._tried[author]), metrics.loss, metrics.accuracy)
             remember(self._given, author, verdict, PARTNERS_MAX)
             self._rests_until = self._ctx.now + event.seconds / TIME_SHARE
         return self._blobs.drop(borrowed) if borrowed else []

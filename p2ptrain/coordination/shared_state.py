@@ -22,7 +22,7 @@ COUNTED_MAX = 64
 """Credit looks every second, and no member adds so many records in that time."""
 
 SNAPSHOT_WANTED = "snapshot wanted"
-"""The key of a timer that asks the strategy to set `Board.snapshot`."""
+"""The key of a timer that asks the strategy to set `SharedState.snapshot`."""
 
 
 class NewestSnapshot(Struct, frozen=True):
@@ -58,7 +58,7 @@ class Counted(Struct, frozen=True):
 
 
 @dataclass
-class Board:
+class SharedState:
     """Each field has one owner, the only file that writes it. Those that two sides change have methods here.
 
     brief: the founder's decisions, and the difference between the node's clock and Unix time.
@@ -156,29 +156,31 @@ class ModelCount(StepCount):
     """
 
     def __init__(
-        self, me: PeerId, goal: int, reports: ReportStore, membership: Membership, board: Board
+        self, me: PeerId, goal: int, reports: ReportStore, membership: Membership, shared_state: SharedState
     ) -> None:
         super().__init__(me, goal, reports, membership)
-        self._board = board
+        self._shared_state = shared_state
 
     def refresh(self) -> None:
-        board = self._board
+        shared_state = self._shared_state
         if not self.goal:
             return
-        self.total = self.claimed = board.steps or 0
-        if board.heard and not board.is_current:
-            vouched = [steps for peer, steps in board.heard.items() if peer in board.brief.trusted]
-            self.claimed = max(self.total, *(vouched or [median_low(board.heard.values())]))
+        self.total = self.claimed = shared_state.steps or 0
+        if shared_state.heard and not shared_state.is_current:
+            vouched = [
+                steps for peer, steps in shared_state.heard.items() if peer in shared_state.brief.trusted
+            ]
+            self.claimed = max(self.total, *(vouched or [median_low(shared_state.heard.values())]))
 
     def is_reached_by(self, peer: PeerId) -> bool:
-        return 0 < self.goal <= self._board.heard.get(peer, 0)
+        return 0 < self.goal <= self._shared_state.heard.get(peer, 0)
 
     def on_step(self, now: Seconds, step: int) -> list[Effect]:
         return []
 
     def on_steps(self, now: Seconds, sender: PeerId, message: Steps) -> list[Effect]:
         if self.goal and message.table and self._membership.trusts(sender, now):
-            self._board.heard[sender] = min(message.table[0][1], self.goal)
+            self._shared_state.heard[sender] = min(message.table[0][1], self.goal)
             self.refresh()
         return []
 
@@ -190,8 +192,8 @@ class ModelCount(StepCount):
         if not self.goal:
             return []
         peers = self._membership.audience(now)
-        heard = self._board.heard
-        self._board.heard = {peer: heard[peer] for peer in peers if peer in heard}
+        heard = self._shared_state.heard
+        self._shared_state.heard = {peer: heard[peer] for peer in peers if peer in heard}
         self.refresh()
         return [*self.send(peers), SetTimer(TIMER, EVERY_S)]
 

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from p2ptrain.control.run import LOSS_MAX, Average, RunPoint, RunRollback
 from p2ptrain.coordination.different_data.scores import Overall
-from p2ptrain.daemon.reporting.run_summary import curve, exchange
-from p2ptrain.daemon.reporting.run_summary.own_status import OwnStatus
-from p2ptrain.daemon.reporting.run_summary.roster import AWAY_MAX, Roster
+from p2ptrain.daemon.reporting.run_status import curve, exchange
+from p2ptrain.daemon.reporting.run_status.own_status import OwnStatus
+from p2ptrain.daemon.reporting.run_status.roster import AWAY_MAX, Roster
 from p2ptrain.daemon.reporting.status import Components
-from p2ptrain.display.run_summary import SEARCHES
+from p2ptrain.display.run_status import SEARCHES
 from p2ptrain.home import account, snapshots
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.certificates import wall_clock
@@ -28,7 +28,7 @@ SAVE_EVERY_S: Seconds = 600.0
 WORK_MAX = 2**62
 
 
-class AccountService:
+class RunStatusService:
     """Sets `ProgressTracker.account`. Build it before listening.
 
     Args:
@@ -120,7 +120,7 @@ class AccountService:
         parts.progress.account = self._account = replace(
             self._account,
             members=self._roster.members(),
-            kept_percent=kept.percent if (kept := self._node.context.board.kept) else None,
+            kept_percent=kept.percent if (kept := self._node.context.shared_state.kept) else None,
             curve=self._curve.points,
             rollbacks=self._curve.rollbacks,
             caveats=self._caveats(),
@@ -128,7 +128,7 @@ class AccountService:
         )
 
     def _average(self, unix_time: float) -> Average | None:
-        last = self._node.context.board.average
+        last = self._node.context.shared_state.average
         if last is None or not math.isfinite(last.before + last.after):
             return None
         return Average(unix_time - (loop_time() - last.at), peer_text(last.partner), last.before, last.after)
@@ -142,19 +142,19 @@ class AccountService:
     def _caveats(self) -> tuple[str, ...]:
         """Return the caveats of the members that have trained. A visitor's count only if most have them."""
         rows = {peer: one for peer, one in self._roster.rows.items() if one.samples}
-        brief = self._node.context.board.brief
+        brief = self._node.context.shared_state.brief
         claims = Counter(code for one in rows.values() for code in set(one.caveats))
         known = {code for peer, one in rows.items() if not brief.is_visitor(peer) for code in one.caveats}
         return tuple(code for code in KINDS if code in known or 2 * claims[code] > len(rows))
 
     def _observe_delivery(self, unix_time: float) -> None:
-        board = self._node.context.board
-        delivery = board.delivered_at if self._manifest.has_history else self._exchanges()
+        shared_state = self._node.context.shared_state
+        delivery = shared_state.delivered_at if self._manifest.has_history else self._exchanges()
         if delivery != self._delivery:
             self._delivery = delivery
-            age_s = 0.0 if board.delivered_at is None else loop_time() - board.delivered_at
+            age_s = 0.0 if shared_state.delivered_at is None else loop_time() - shared_state.delivered_at
             self._account = replace(
-                self._account, delivered=unix_time - age_s, reached_server=board.reached_server
+                self._account, delivered=unix_time - age_s, reached_server=shared_state.reached_server
             )
 
     def _observe_rollbacks(self, view: NodeView) -> None:

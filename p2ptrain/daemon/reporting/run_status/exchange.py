@@ -13,8 +13,8 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from p2ptrain.control.run import Member, RunPoint, RunRollback, Stage
-from p2ptrain.daemon.reporting.run_summary.curve import ROLLBACKS_MAX
-from p2ptrain.daemon.reporting.run_summary.roster import AWAY_MAX
+from p2ptrain.daemon.reporting.run_status.curve import ROLLBACKS_MAX
+from p2ptrain.daemon.reporting.run_status.roster import AWAY_MAX
 from p2ptrain.net.admission.state_gossip import GossipTransport
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.reach.endpoint import Endpoint

@@ -23,7 +23,7 @@ Transferred = Fetched | FetchFailed | Reduced | ReduceFailed
 Position = tuple[int, Seconds]
 
 
-class Gauges:
+class Stats:
     """Measurements of one run of the trainer.
 
     step: local steps so far.

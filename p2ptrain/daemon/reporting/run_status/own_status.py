@@ -45,7 +45,7 @@ class OwnStatus:
         return MemberStatus(state, device, self._speed, percent, str(cause or ""))
 
     def _observe_kept(self, now: Seconds) -> None:
-        kept, told = self._parts.driver.node.context.board.kept, self._kept
+        kept, told = self._parts.driver.node.context.shared_state.kept, self._kept
         if kept is not None and told is not None:
             has_moved = abs(kept.percent - told.percent) >= KEPT_CHANGE or kept.cause != told.cause
             has_crossed = (kept.cause is None) != (told.cause is None)
@@ -84,10 +84,10 @@ class OwnStatus:
         context = self._parts.driver.node.context
         if node.gpu_fault:
             return "gpu_fault"
-        if context.board.is_apart:
-            return "no_traffic" if context.board.meter.is_spent else "apart"
+        if context.shared_state.is_apart:
+            return "no_traffic" if context.shared_state.meter.is_spent else "apart"
         if context.manifest.has_history and not node.is_current:
             return "catching_up"
-        if context.board.awaits_turn:
+        if context.shared_state.awaits_turn:
             return "awaits_turn"
         return "no_data" if self._parts.trainer.stall else "training"
