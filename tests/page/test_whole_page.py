@@ -37,7 +37,7 @@ async def scenario(world: World) -> None:
     assert not list(world.folder.rglob("summaries")), "a swarm without a page publishes nothing"
 
     start_with_page(second)
-    await asyncio.sleep(400)
+    await asyncio.sleep(90)
     early = await first.do(curve_of(second))
     assert len(early) > 10
     await first.stop()
@@ -57,7 +57,7 @@ async def scenario(world: World) -> None:
 
 def test_late_pages_have_the_curve_from_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(showcase, "verify", seal._verify)
-    monkeypatch.setattr(computers, "STEP_S", (1.0, 1.0))
+    monkeypatch.setattr(computers, "STEP_S", (0.25, 0.25))
     with simulated(World(1, 4, tmp_path)) as world:
         world.loop.run_until_complete(scenario(world))
     assert world.loop.failures == []
