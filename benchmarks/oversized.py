@@ -21,11 +21,11 @@ from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from lab.tasks import oversized
 from p2ptrain.data.sources import limits
 from p2ptrain.data.sources.encoding import detect
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.table import reading  # noqa: F401 - it prepares Arrow's allocator
-from tests.tasks import oversized
 
 CASES = {one.name: one for one in oversized.CASES}
 CAP_BYTES = 2 * 10**9

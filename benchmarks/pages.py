@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.methods import experiments
 from benchmarks.tables import TABLES
-from benchmarks.tables.learning import speedups
+from lab.results import speedups
 from p2ptrain.cli.commands.bench.command import SPEEDUP_AXIS
 from p2ptrain.cli.common.plots import draw_scaling
 

@@ -12,14 +12,13 @@ import sys
 from math import nan
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import click
 
+from lab.results import TUNED_ON, runs_of
+
 RESULTS = Path(__file__).parent / "results" / "scale.jsonl"
 
-TUNED_ON = "scale.txt"
-"""Runs are stored under the name of their text."""
 
 USUAL = "--like 125M --step-time 1s --upload 20Mbit --latency 25ms --peers 8 --steps 750"
 SIZES = {2: 3000, 4: 3000, 8: 1500, 16: 1500}
@@ -75,12 +74,6 @@ def run(data: str, cases: tuple[str, ...], seeds: str) -> None:
             figures["text"] = Path(data).name
             with RESULTS.open("a", encoding="utf-8") as file:
                 file.write(json.dumps({"case": case, "seed": int(seed), **figures}) + "\n")
-
-
-def runs_of(case: str, text: str = TUNED_ON) -> list[dict[str, Any]]:
-    stored = map(json.loads, RESULTS.read_text("utf-8").splitlines())
-    latest = {one["seed"]: one for one in stored if (one["case"], one["text"]) == (case, text)}
-    return [latest[seed] for seed in sorted(latest)]
 
 
 @main.command()

@@ -8,12 +8,11 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
 
-RESULTS = Path(__file__).parent / "results"
+from lab.results import RESULTS
 
 
 def processor() -> str:
@@ -42,8 +41,3 @@ def store(figures: object) -> None:
             file.write(
                 json.dumps({"commit": COMMIT, **row, "arguments": arguments, "hardware": processor()}) + "\n"
             )
-
-
-def stored(program: str) -> list[dict[str, Any]]:
-    """Return a program's figures, oldest first."""
-    return list(map(json.loads, (RESULTS / f"{program}.jsonl").read_text("utf-8").splitlines()))

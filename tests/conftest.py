@@ -17,7 +17,6 @@ from filelock import FileLock
 from hypothesis import HealthCheck, settings
 
 from p2ptrain.trainer import swarm_files
-from tests.daemon.startup.stand_in import FAILURES
 from tests.parts import part_of
 
 pytest_plugins = ["tests.dearest"]
@@ -38,12 +37,13 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a background job;
 gc.set_threshold(200_000)  # the default wastes a quarter of the time that imports take
 
 HERE = Path(__file__).parent
-sys.path.append(str(HERE.parent))  # for `benchmarks`; at the end, so that the installed p2ptrain is tested
+LAB = HERE.parent / "lab"
+sys.path.append(str(HERE.parent))  # for `lab`; at the end, so that the installed p2ptrain is tested
 os.environ["PYTHONPATH"] = os.pathsep.join(
-    filter(None, [str(HERE / "daemon" / "startup"), os.environ.get("PYTHONPATH")])
+    filter(None, [str(LAB / "daemon" / "startup"), os.environ.get("PYTHONPATH")])
 )
 
-OURS = tuple(f"{folder}{os.sep}" for folder in (HERE, HERE.parent / "p2ptrain"))
+OURS = tuple(f"{folder}{os.sep}" for folder in (HERE, LAB, HERE.parent / "p2ptrain"))
 SEALED = (HERE / "unit", HERE / "sim", HERE / "regressions", HERE / "golden")
 """Tests in these folders may not use the network or a clock."""
 
@@ -94,6 +94,8 @@ def sealed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.fixture(autouse=True, scope="session")
 def stand_in_failures(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The file in which child processes report a stand-in that could not be installed."""
+    from lab.daemon.startup.stand_in import FAILURES  # `lab` is on the path only now
+
     path = tmp_path_factory.mktemp("stand-ins") / "failures"
     os.environ[FAILURES] = str(path)
     return path

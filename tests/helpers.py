@@ -7,8 +7,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from msgspec import Struct
 
+from lab.sim.no_config import NoConfig
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy
 from p2ptrain.membership.directory import Members
 from p2ptrain.membership.report_gossip import ReportGossipConfig
@@ -87,10 +87,6 @@ class Author:
     def contact(self, *addresses: str, name: str = "", trains: bool = True) -> Verified[Any]:
         """Sign a contact."""
         return self.says(Contact(b"member", addresses, name, trains=trains))
-
-
-class NoConfig(Struct, frozen=True, forbid_unknown_fields=True):
-    """No settings."""
 
 
 Answer = Callable[[Context, Event], list[Effect]]

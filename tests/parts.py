@@ -19,6 +19,7 @@ QUICK_ONLY = {
 """In these folders only the named files are quick."""
 
 SLOW = {
+    "benchmarks": "methods",
     "net": "fuzz_live lan_computers long_lines long_queue nat_lab nat_matrix portmap_routers resources "
     "streams",
     "page": "browser life link organiser whole_page",

@@ -6,7 +6,7 @@ import subprocess
 from contextlib import suppress
 from threading import Thread
 
-from tests.daemon.helpers import until
+from lab.daemon.helpers import until
 
 ESCAPE_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 

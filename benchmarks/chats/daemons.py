@@ -7,8 +7,8 @@ from typing import Any
 from benchmarks.chats.files import Friend
 from benchmarks.chats.judging import BASE, judged, llama_cpp_replies, load, replies
 from benchmarks.pictures.daemons import daemons, finish, serving
+from lab.tasks.language_models import write_records
 from p2ptrain.bench.local_swarm import LocalDaemon, folder_of
-from tests.tasks.language_models import write_records
 
 COMMAND_S = 900.0
 

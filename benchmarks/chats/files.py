@@ -6,7 +6,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from tests.tasks.language_models import talk
+from lab.tasks.language_models import talk
 
 Pair = tuple[str, str]
 

@@ -12,9 +12,9 @@ from typing import Any
 import torch
 
 from benchmarks.chats.files import GENERAL, Friend
+from lab.tasks.language_models import talk
 from p2ptrain.system.polling import poll
 from p2ptrain.trainer.libraries import require
-from tests.tasks.language_models import talk
 
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
 REPLY_TOKENS = 24

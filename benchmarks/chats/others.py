@@ -5,8 +5,8 @@ from typing import Any
 
 from benchmarks.chats.files import Friend, Pair
 from benchmarks.chats.judging import BASE, general_right, judged, load, percent_right
+from lab.tasks.language_models import talk
 from p2ptrain.trainer.libraries import require
-from tests.tasks.language_models import talk
 
 PASSES, BATCH, RATE, RANK = 5, 4, 1e-3, 8
 

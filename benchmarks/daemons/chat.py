@@ -15,9 +15,9 @@ from benchmarks.daemons.continuing import EXISTING, PATIENCE_S, pair, train
 from benchmarks.daemons.joining import laboratory
 from benchmarks.daemons.long_run import has_finished
 from benchmarks.store import store
+from lab.tasks.language_models import talk, write_records
+from lab.tasks.ollama import serving
 from p2ptrain.planning.bases import BASES
-from tests.tasks.language_models import talk, write_records
-from tests.tasks.ollama import serving
 
 PROMPTS = 20
 ASKED_WORDS = 4

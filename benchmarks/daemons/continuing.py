@@ -18,10 +18,10 @@ from benchmarks.daemons.joining import User, laboratory
 from benchmarks.daemons.life import user_of
 from benchmarks.daemons.long_run import has_finished
 from benchmarks.store import store
-from benchmarks.training import llama_cpp
+from lab.net.nat_lab import Lab
+from lab.tasks import llama_cpp
 from p2ptrain.data.tokens.corpus import read_tokenizer
 from p2ptrain.planning.bases import BASES, GENERAL_TEXT
-from tests.net.nat_lab import Lab
 
 EXISTING = click.Path(exists=True, path_type=Path, resolve_path=True)
 PATIENCE_S = 4 * 3600.0

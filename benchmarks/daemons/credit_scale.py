@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 import psutil
 
-from benchmarks.simulated.credit import codec_of
 from benchmarks.store import store
+from lab.sim.credit import codec_of
 from p2ptrain.home.credit_files import CreditFiles
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.membership.credit.records import (

@@ -18,9 +18,9 @@ import psutil
 from benchmarks.daemons.joining import laboratory
 from benchmarks.daemons.rounds import Member, wait
 from benchmarks.store import store
+from lab.net.namespaces import inside
 from p2ptrain.coordination import wear
 from p2ptrain.coordination.budget import DAY_S
-from tests.net.namespaces import inside
 
 TINY = "--set=size=125m", "--set=context=8", "--set=batch_size=1", "--set=optimizer=muon"
 STEPS = 76_000

@@ -31,6 +31,7 @@ from benchmarks.daemons import books
 from benchmarks.daemons.joining import User, laboratory, link_in
 from benchmarks.daemons.long_run import _tensors_hash, has_finished
 from benchmarks.store import store
+from lab.net.lines import Line
 from p2ptrain.control.api import Status
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.planning.costs import UPLINK
@@ -39,10 +40,9 @@ from p2ptrain.planning.rounds import sending_s
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.protocol.types import peer_from_text
 from p2ptrain.strategies.diloco.state.member import OVERLAP
-from tests.net.lines import Line
 
 ROOT = Path(__file__).parents[2]
-TASK = "tests.daemon.drifting:task"
+TASK = "benchmarks.daemons.drifting:task"
 STEP_S = 2.0
 PATIENCE_S = 1800.0
 

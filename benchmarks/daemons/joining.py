@@ -26,15 +26,15 @@ import pyarrow
 from pyarrow import parquet
 
 from benchmarks.store import store
+from lab.net.lines import Line
+from lab.net.namespaces import inside
+from lab.net.nat_lab import Lab
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.planning.costs import Costs
 from p2ptrain.protocol.errors import ControlError
 from p2ptrain.protocol.manifest import Manifest
-from tests.net.lines import Line
-from tests.net.namespaces import inside
-from tests.net.nat_lab import Lab
 
 LINE = ("root", "tbf", "rate", "20mbit", "burst", "64kb", "latency", "50ms")
 HUB_PORT = 8000
@@ -147,7 +147,7 @@ def start_hub(lab: Lab, folder: Path, text: Path, sizes: dict[str, float]) -> st
             (folder / name / "data" / f"train-{number:05}.parquet").symlink_to(files[number % FILES])
     host = lab.home("hub")
     served = [f"{name}={folder / name}" for name in sizes]
-    serve = [sys.executable, "-m", "tests.stand_in_hub", host.address, str(HUB_PORT), *served]
+    serve = [sys.executable, "-m", "lab.stand_in_hub", host.address, str(HUB_PORT), *served]
     subprocess.Popen(["ip", "netns", "exec", host.name, *serve])  # it ends with its namespace
     while f":{HUB_PORT}" not in host.now("ss", "-ltn"):
         time.sleep(0.1)

@@ -122,7 +122,7 @@ def finished(count):
 
 
 @main.command()
-@click.option("--task", default="tests.daemon.heavy:task")
+@click.option("--task", default="benchmarks.daemons.heavy:task")
 @click.option("--upload", default="50Mbit")
 @click.option("--peers", default=4)
 @click.option("--seconds", default=120)

@@ -15,9 +15,9 @@ from threading import Event
 import click
 
 from benchmarks.store import store
+from lab.daemon.helpers import Home, StallMonitor, until
 from p2ptrain.cli.common.output import say
 from p2ptrain.display.formatting import table
-from tests.daemon.helpers import Home, StallMonitor, until
 
 PEERS = 3
 WAIT_S = (1.0, 8.0)

@@ -18,11 +18,11 @@ from benchmarks.daemons.continuing import EXISTING, PATIENCE_S, answer, pair
 from benchmarks.daemons.joining import User, laboratory, size_of
 from benchmarks.daemons.long_run import has_finished
 from benchmarks.store import store
+from lab.tasks import bases
 from p2ptrain.bench.text import resident_peak
 from p2ptrain.control.api import Status
 from p2ptrain.models import pretrained
 from p2ptrain.planning.bases import BASES
-from tests.tasks import bases
 
 MEASURING = (
     "import resource, subprocess, sys; code = subprocess.call(sys.argv[1:]); "

@@ -19,9 +19,9 @@ import click
 
 from benchmarks.daemons.joining import User, found_in_public, laboratory
 from benchmarks.store import store
+from lab.hollow import card
+from lab.net.nat_lab import Lab
 from p2ptrain.control.api import Status
-from tests.hollow import card
-from tests.net.nat_lab import Lab
 
 PATIENCE_S = 1800.0
 

@@ -24,6 +24,8 @@ import psutil
 
 from benchmarks.daemons.joining import laboratory, size_of
 from benchmarks.store import store
+from lab.net import nat_lab
+from lab.net.namespaces import inside
 from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control.api import Status
 from p2ptrain.home.home import Home
@@ -33,13 +35,11 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import diloco
-from tests.net import nat_lab
-from tests.net.namespaces import inside
 
 LINE = ("root", "tbf", "rate", "20mbit", "burst", "16kb", "latency", "300ms")
 """The queue is as long as a home router's, so that a full line shows in the ping."""
 
-TASK, BATCH, FRAGMENTS = "tests.daemon.drifting:task", 16, diloco.Config().fragments
+TASK, BATCH, FRAGMENTS = "benchmarks.daemons.drifting:task", 16, diloco.Config().fragments
 POLL_S, PING_S, PATIENCE_S = 0.25, 0.05, 3600.0
 
 SETTINGS = CONFIG.replace('listen = "127.0.0.1"', "map_port = false").replace(

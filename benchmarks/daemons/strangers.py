@@ -16,7 +16,7 @@ from benchmarks.daemons.homes import Home, each
 from benchmarks.daemons.joining import found_in_public, laboratory
 from benchmarks.daemons.update import PATIENCE_S, ROUTERS, exported_hash, require
 from benchmarks.store import store
-from tests.released import source
+from lab.released import source
 
 LIAR = "mallory"
 MODIFICATION = """

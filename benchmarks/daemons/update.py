@@ -18,8 +18,8 @@ from safetensors.numpy import load_file
 from benchmarks.daemons.homes import Home, each
 from benchmarks.daemons.joining import found_in_public, laboratory
 from benchmarks.store import store
+from lab.released import source
 from p2ptrain.control.api import Status
-from tests.released import source
 
 PATIENCE_S = 1500.0
 ROUTERS = {"ann": "port-preserving", "bob": "port-preserving", "cem": "symmetric", "dee": "port-preserving"}

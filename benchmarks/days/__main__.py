@@ -13,9 +13,9 @@ from pathlib import Path
 import click
 import msgspec
 
-from benchmarks.days.run import Run, Settings, planned_totals
-from benchmarks.days.schedules import HOUR
 from benchmarks.store import commit
+from lab.days.run import Run, Settings, planned_totals
+from lab.days.schedules import HOUR
 
 RESULTS = Path(__file__).parents[1] / "results" / "days.jsonl"
 

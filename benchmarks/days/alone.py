@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 import torch
 
-from benchmarks.days.learning import TASK
 from benchmarks.store import store
+from lab.days.learning import TASK
 from p2ptrain.cli.common.context import use_data
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.solo_curve import SoloCurve

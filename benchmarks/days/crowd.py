@@ -15,9 +15,9 @@ import click
 import torch
 from msgspec.structs import replace
 
-from benchmarks.days import schedules
-from benchmarks.days.learning import TASK, Learner, LearningRun
 from benchmarks.store import store
+from lab.days import schedules
+from lab.days.learning import TASK, Learner, LearningRun
 from p2ptrain.cli.common.context import use_data
 from p2ptrain.protocol.manifest import Dates, Manifest
 from p2ptrain.sim.faults import Poison

@@ -13,9 +13,9 @@ import torch
 from msgspec.structs import replace
 
 from benchmarks.days.crowd import HOURS, CrowdRun
-from benchmarks.days.learning import TASK
-from benchmarks.days.schedules import HOUR, Visit
 from benchmarks.store import store
+from lab.days.learning import TASK
+from lab.days.schedules import HOUR, Visit
 from p2ptrain.cli.common.context import use_data
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.history_checks import engine_of

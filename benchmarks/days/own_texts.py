@@ -22,12 +22,13 @@ import click
 import torch
 from msgspec.structs import replace
 
-from benchmarks.days import schedules
-from benchmarks.days.computers import Internet
-from benchmarks.days.learning import PARAMETERS, SHORTER, TASK, Learner, LearningRun
-from benchmarks.days.run import world_of
 from benchmarks.simulated.own_texts import scenario_of, together
 from benchmarks.store import store
+from lab.days import schedules
+from lab.days.computers import Internet
+from lab.days.friend import Friend
+from lab.days.learning import PARAMETERS, SHORTER, TASK, LearningRun
+from lab.days.run import world_of
 from p2ptrain.planning.group import with_cycles
 from p2ptrain.protocol.effects import Evaluate, Publish, Split, Train
 from p2ptrain.protocol.manifest import AUTO, Manifest
@@ -35,7 +36,6 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.torch_learner import SCORE
 from p2ptrain.trainer.data.folders import set_user_data
-from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.task import find
 
 SETTINGS = TASK | {"data": "own", "context": 32, "batch_size": 8}
@@ -46,18 +46,6 @@ UNSEEN = 10
 """One passage in so many is kept from all members, for the figures."""
 
 PASSAGE_CHARS = 5000
-
-
-class Friend(Learner):
-    """A member that reads its own file, also after a restart."""
-
-    def __init__(self, manifest: Manifest, number: int, file: Path) -> None:
-        self._file = file
-        super().__init__(manifest, number)
-
-    def _build(self) -> Engine:
-        set_user_data(str(self._file))
-        return super()._build()
 
 
 class FriendsRun(LearningRun):

@@ -7,7 +7,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.methods import federated, layerwise, optimisers, parallelism, restarts
 from benchmarks.methods.common import Form, Row
-from benchmarks.store import stored
+from lab.results import stored
 
 EXPERIMENTS = {
     "restarts": restarts,

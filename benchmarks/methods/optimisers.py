@@ -13,8 +13,8 @@ from matplotlib.figure import Figure
 
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
 from benchmarks.methods.plots import mean_curve
-from benchmarks.overheads import ring
-from benchmarks.store import stored
+from lab.net import ring
+from lab.results import stored
 from p2ptrain.bench.throughput import SYNTHETIC, images_per_s
 from p2ptrain.cli.common.plots import COLOURS
 from p2ptrain.protocol.manifest import Settings

@@ -40,8 +40,8 @@ class Problem:
 
 
 SMALL = {
-    "parity": Problem("tests.sim.parity:task", 0.1, 2000, 0, {"lr": 0.05}),
-    "spirals": Problem("tests.sim.spirals:task", 0.05, 2000, 200),
+    "parity": Problem("benchmarks.simulated.parity:task", 0.1, 2000, 0, {"lr": 0.05}),
+    "spirals": Problem("benchmarks.simulated.spirals:task", 0.05, 2000, 200),
     "MNIST, unknown learning rate": Problem("mnist", 0.2, 2000, 1000, {"lr_final": 1.0}, lr_spread=3.0),
 }
 LARGE = {

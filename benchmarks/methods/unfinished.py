@@ -8,7 +8,7 @@ import safetensors
 import safetensors.torch
 from torch import Tensor
 
-from benchmarks.store import RESULTS
+from lab.results import RESULTS
 from p2ptrain.system import durable
 
 FOLDER = RESULTS / "unfinished"

@@ -13,7 +13,7 @@ import time
 from collections import deque
 from contextlib import suppress
 
-from tests.net.namespaces import inside
+from lab.net.namespaces import inside
 
 INTERFACE = "line"
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import NamedTuple
 
 from benchmarks.other_systems.cable import INTERFACE
-from tests.net.namespaces import Computer, remove_left_behind
+from lab.net.namespaces import Computer, remove_left_behind
 
 ADDRESSES = ("5.5.5.1", "5.5.5.2")
 PREFIX = "p2pt-beside"

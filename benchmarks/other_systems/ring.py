@@ -6,7 +6,7 @@ import time
 import numpy as np
 
 from benchmarks.other_systems.pair import ADDRESSES, Pair
-from benchmarks.overheads.transfer import IgnoreEvents
+from lab.net.transfer import IgnoreEvents
 from p2ptrain.daemon.training.ring_allreduce import RingPosition, average
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.transport import Transport

@@ -6,8 +6,8 @@ python -m benchmarks.overheads
 import tempfile
 from pathlib import Path
 
-from benchmarks.overheads import transfer
 from benchmarks.store import store
+from lab.net import transfer
 
 
 def main() -> None:

@@ -14,7 +14,8 @@ import torch
 
 from benchmarks.prototype.model import examples_of
 from benchmarks.prototype.swarm import Settings, trained_loss
-from benchmarks.store import RESULTS, commit
+from benchmarks.store import commit
+from lab.results import RESULTS
 
 
 @click.command(help=__doc__)

@@ -14,8 +14,8 @@ from statistics import fmean
 
 from msgspec.structs import replace
 
-from benchmarks.simulated.credit import TICK_S, Replay, Training
 from benchmarks.store import store
+from lab.sim.credit import TICK_S, Replay, Training
 from p2ptrain.cli.commands.bench import command as bench
 from p2ptrain.cli.common import simulated
 from p2ptrain.node.lifecycle import State

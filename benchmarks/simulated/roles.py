@@ -1,9 +1,9 @@
 """What a slow member costs a fast one: `python -m benchmarks.simulated.roles`."""
 
 from benchmarks.store import store
+from lab.sim.paced_swarms import swarm
+from lab.sim.role_swarms import STEP_S, pace, with_roles, without_roles
 from p2ptrain.node.roles import WAITING
-from tests.sim.paced_swarms import swarm
-from tests.sim.role_swarms import STEP_S, pace, with_roles, without_roles
 
 if __name__ == "__main__":
     for name in ("gossip", *WAITING):

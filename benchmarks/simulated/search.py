@@ -11,18 +11,18 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.store import store
+from lab.sim import functions
+from lab.sim.spreading import PERIOD_S, PUSH_ONLY, Arrivals, messages_per_period, periods_until_all_know
+from lab.sim.target_runs import STORM, Race
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, SimSummary, alone_score, build, run, run_to_end
-from tests.sim import functions
-from tests.sim.spreading import PERIOD_S, PUSH_ONLY, Arrivals, messages_per_period, periods_until_all_know
-from tests.sim.target_runs import STORM, Race
 
 Line = tuple[str, str, str]
 """Description, measurement and target."""
 
 SIZES = (16, 64, 256)
-PLAIN = "tests.sim.plain_averaging:Strategy"
+PLAIN = "benchmarks.simulated.plain_averaging:Strategy"
 MNIST: Settings = {"examples": 8000, "lr": 0.1, "lr_final": 1.0}
 """8,000 training digits, as in the package `mnist`, and the constant learning rate of the targets."""
 
@@ -145,7 +145,13 @@ def b1(seeds: range) -> Iterator[Line]:
     together = alone = 0
     for seed in seeds:
         scenario = described(
-            "tests.sim.parity:task", "restart", seed, {}, parts=1, steps=1500, task_config={"lr": 0.05}
+            "benchmarks.simulated.parity:task",
+            "restart",
+            seed,
+            {},
+            parts=1,
+            steps=1500,
+            task_config={"lr": 0.05},
         )
         world = build(scenario)
         run_to_end(world, scenario)
@@ -159,7 +165,7 @@ def b1(seeds: range) -> Iterator[Line]:
     )
     few = range(seeds.start, seeds.start + 3)
     settings: Settings = {"lr_spread": 3.0}
-    task = "tests.sim.digits_shuffled:task"
+    task = "benchmarks.simulated.digits_shuffled:task"
     runs = [summary(task, "restart", seed, settings, parts=1, steps=3000) for seed in few]
     yield (
         "digits, rates x e^U(-3,3): node mean, best; alone",
@@ -208,7 +214,7 @@ def _together_and_alone(runs: list[SimSummary]) -> str:
 
 
 def _spirals(seeds: range) -> Iterator[Line]:
-    task, more = "tests.sim.spirals:task", {"parts": 1, "steps": 1500}
+    task, more = "benchmarks.simulated.spirals:task", {"parts": 1, "steps": 1500}
     simplex: Settings = {"ladder": "simplex", "round_steps": 25}
     chains = [summary(task, "polytope", seed, simplex, **more) for seed in seeds]
     own: Settings = {"start": "own", "round_steps": 25}

@@ -2,13 +2,8 @@
 
 import os
 
-from p2ptrain.daemon.page.showcase import (
-    WITNESSES_MAX,
-    PublicSample,
-    Showcase,
-    ShowcaseStore,
-    sign_showcase,
-)
+from lab.page.hostile import HOSTILE, jpeg
+from p2ptrain.daemon.page.showcase import WITNESSES_MAX, PublicSample, Showcase, ShowcaseStore, sign_showcase
 from p2ptrain.home.credit_files import CreditFiles
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.membership.credit.records import (
@@ -24,7 +19,6 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.trainer.process.messages import LabelledImage
-from tests.page.helpers import HOSTILE, jpeg
 
 
 def populate(folder: SwarmFolder, members: int) -> None:

@@ -22,9 +22,9 @@ from benchmarks.speed.figures import Cost, Pair
 from benchmarks.speed.meter import Meter, Program, ending_descendants
 from benchmarks.speed.place import Place
 from benchmarks.speed.rows import Bench, Row
+from lab.tui.made import fortnight
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import Swarms, free_port
-from tests.tui.made import fortnight
 
 REPEATS = 5
 """A quick command runs so often, as the kernel counts CPU time in hundredths of a second."""

@@ -9,7 +9,6 @@ from benchmarks.tables import (
     headline,
     homes,
     images,
-    learning,
     methods,
     own_tables,
     plan,
@@ -20,6 +19,7 @@ from benchmarks.tables import (
     training,
 )
 from benchmarks.tables.rows import TABLES
+from lab import results as learning
 
 __all__ = [
     "TABLES",

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, table
+from lab.results import stored
 
 WAYS = {
     "base": "the base",

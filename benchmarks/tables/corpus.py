@@ -1,6 +1,7 @@
 """Tables of the way from a corpus to a model, and of a member's disk."""
 
-from benchmarks.tables.rows import Rows, latest, table
+from benchmarks.tables.rows import Rows, table
+from lab.results import latest
 
 WRITES = {
     "checkpoints": "checkpoints",

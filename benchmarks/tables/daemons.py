@@ -4,8 +4,8 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, span, table
+from benchmarks.tables.rows import Rows, span, table
+from lab.results import latest, stored
 
 
 @table

@@ -3,9 +3,9 @@
 from statistics import fmean
 
 from benchmarks.days.__main__ import CASES, USUAL
-from benchmarks.days.run import Settings, planned_totals
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, span, table
+from benchmarks.tables.rows import Rows, span, table
+from lab.days.run import Settings, planned_totals
+from lab.results import latest, stored
 
 SCHEDULES = {
     "eight": "eight people give about four hours a day for two days",

@@ -3,8 +3,8 @@
 from statistics import fmean
 from typing import Any
 
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, listed, mean_and_span, table
+from benchmarks.tables.rows import Rows, listed, mean_and_span, table
+from lab.results import latest, stored
 
 WAYS = {
     "alone": "alone: the best of the four models",

@@ -5,12 +5,11 @@ from statistics import fmean
 
 from benchmarks.methods.common import mean_of, select
 from benchmarks.methods.experiments import reported
-from benchmarks.store import stored
 from benchmarks.tables.chats import runs, shares
 from benchmarks.tables.homes import last_job
-from benchmarks.tables.learning import speedups
 from benchmarks.tables.methods import PUBLISHED_FEDERATED
-from benchmarks.tables.rows import Rows, latest, table
+from benchmarks.tables.rows import Rows, table
+from lab.results import latest, speedups, stored
 
 REAL, SIMULATED = "real daemons", "simulator"
 

@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from benchmarks.tables.rows import Rows, latest, table
+from benchmarks.tables.rows import Rows, table
+from lab.results import latest
 
 CASES = {
     "usual --rounds 12": "usual routers",

@@ -1,7 +1,7 @@
 """The table about networks of images from scratch."""
 
-from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, table
+from lab.results import stored
 
 TASKS = {
     ("cifar10", "cifar10"): "`cifar10`",

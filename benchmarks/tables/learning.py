@@ -1,43 +1,14 @@
 """Tables of what the hours buy: the fortnight that learns, its yardstick, the recipe, and continuing."""
 
-from math import exp, log
 from statistics import fmean
-from typing import Any
 
-import numpy as np
-
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, mean_and_span, table
+from benchmarks.tables.rows import Rows, mean_and_span, table
+from lab.results import STEP_TOKENS, STEPS, fortnights, latest, speedup
 from p2ptrain.coordination import gain
 from p2ptrain.models.gpt import SIZES
 from p2ptrain.planning.group import CYCLES
 
-STEP_TOKENS = 256
-STEPS = {2: 2000, 4: 2000, 12: 1500}
-"""Of each member in the headline's runs, by the number of members."""
-
 SCHEDULES = "the default", "warm-up of 10 %, decay to 0", "warm-up of 30 %, decay to 0"
-
-
-def fortnights(members: int, steps: int) -> list[dict[str, Any]]:
-    """Return the newest run of each seed, with the default settings."""
-    wanted = members, steps, ""
-    runs = (one for one in stored("days.learning") if (one["members"], one["steps"], one["set"]) == wanted)
-    return list({one["seed"]: one for one in runs}.values())
-
-
-def speedup(run: dict[str, Any]) -> float:
-    """Return the tuned computer's steps for a run's loss, over the steps that each member took."""
-    points = latest("days.alone", by="text")
-    (curve,) = (one["points"][::-1] for one in points if one["text"] == run["text"])
-    losses, steps = [one["loss"] for one in curve], [log(one["steps"]) for one in curve]
-    alone = exp(np.interp(run["loss"], losses, steps, np.nan, np.nan))
-    return alone / (run["trained"] / STEP_TOKENS / run["members"])
-
-
-def speedups() -> dict[int, float]:
-    """Return the mean speedup of the default recipe, by the number of members."""
-    return {members: fmean(map(speedup, fortnights(members, steps))) for members, steps in STEPS.items()}
 
 
 @table

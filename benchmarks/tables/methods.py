@@ -6,8 +6,8 @@ from statistics import fmean, median
 from benchmarks.methods import layerwise, one_computer, optimisers, restarts
 from benchmarks.methods.common import Row, mean_of, select, values_of
 from benchmarks.methods.experiments import reported
-from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, table
+from lab.results import stored
 
 PUBLISHED_OPTIMISERS = {
     "sgd": "30 %",

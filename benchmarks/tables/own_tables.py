@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from statistics import fmean
 
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, table
+from benchmarks.tables.rows import Rows, table
+from lab.results import latest, stored
 
 BASELINES = "trees alone", "trees pooled", "linear alone", "linear pooled"
 

@@ -4,8 +4,8 @@ from math import exp, log
 
 import numpy as np
 
-from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, table
+from lab.results import stored
 
 TEXTS = "scale.txt", "linux.txt"
 

@@ -2,8 +2,8 @@
 
 from statistics import fmean
 
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, listed, span, table
+from benchmarks.tables.rows import Rows, listed, span, table
+from lab.results import latest, stored
 
 
 @table

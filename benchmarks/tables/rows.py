@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from statistics import fmean
 from typing import Any
 
-from benchmarks.store import stored
+from lab.results import stored
 
 Rows = Iterator[tuple[object, ...]]
 
@@ -14,11 +14,6 @@ TABLES: dict[str, Callable[[], Rows]] = {}
 def table(make: Callable[[], Rows]) -> Callable[[], Rows]:
     TABLES[make.__name__] = make
     return make
-
-
-def latest(program: str, command: str = "", by: str = "arguments") -> list[dict[str, Any]]:
-    """Return the newest row for each value of `by`, of the runs whose arguments start with `command`."""
-    return list({one[by]: one for one in stored(program) if one["arguments"].startswith(command)}.values())
 
 
 def results_of(name: str) -> dict[str, Any]:

@@ -2,8 +2,8 @@
 
 from statistics import fmean
 
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, listed, results_of, table
+from benchmarks.tables.rows import Rows, listed, results_of, table
+from lab.results import latest, stored
 
 CONDITIONS = {
     "--skew 0.1 --pool 500": "different classes, and 500 validation examples in common",

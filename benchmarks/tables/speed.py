@@ -3,7 +3,8 @@
 import msgspec
 
 from benchmarks.speed.figures import Measured
-from benchmarks.tables.rows import Rows, latest, table
+from benchmarks.tables.rows import Rows, table
+from lab.results import latest
 
 
 @table

@@ -5,8 +5,8 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, mean_and_span, results_of, table
+from benchmarks.tables.rows import Rows, mean_and_span, results_of, table
+from lab.results import latest, stored
 
 
 @table

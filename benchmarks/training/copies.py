@@ -12,8 +12,8 @@ import click
 import numpy as np
 from PIL import Image
 
+from lab.tasks.exact_copies import EDITS, exact, thumbnails
 from p2ptrain.tasks.pictures.likeness import originals
-from tests.tasks.exact_copies import EDITS, exact, thumbnails
 
 EACH = 500
 

@@ -17,7 +17,7 @@ import click
 import torch
 
 from benchmarks.store import store
-from benchmarks.training import llama_cpp
+from lab.tasks import llama_cpp
 from p2ptrain.data import vocabulary
 from p2ptrain.models import packing
 from p2ptrain.tasks import text

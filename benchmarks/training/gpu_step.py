@@ -14,11 +14,11 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from benchmarks.store import store
+from lab.hollow import card, models
 from p2ptrain.models.gpt import SIZES
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.trainer.device import release_gpu_memory
 from p2ptrain.trainer.training.muon import Muon, muon_groups
-from tests.hollow import card, models
 
 TOKENS = 65_536
 RTX_4060 = named_card("RTX 4060")

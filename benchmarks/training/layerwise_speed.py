@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from benchmarks.store import store
+from benchmarks.training import deep_nets
 from p2ptrain.coordination.layer_blocks import balanced
 from p2ptrain.protocol.effects import Guide, Train
 from p2ptrain.protocol.inputs import Trained
@@ -25,7 +26,6 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.trainer import deep_nets
 
 EXAMPLES = 512
 STEPS = 10

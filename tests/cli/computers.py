@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import story
 from p2ptrain.cli.common.starting import spare, standby
 from p2ptrain.daemon.public.servers import ServerList
 from p2ptrain.data.personal import rules
@@ -17,8 +19,6 @@ from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import find
 from tests.cli.short_runs import finishes
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import story
 
 TEXT = "--task=text", "--set=size=140k", "--set=context=32", "--set=batch_size=4", "--steps=6"
 

@@ -2,8 +2,8 @@
 
 import re
 
-from tests.daemon.helpers import ROOT
-from tests.own_files import records, write_parquet
+from lab.daemon.helpers import ROOT
+from lab.own_files import records, write_parquet
 from tests.systems import shell_words
 
 SMALL = "--set=size=140k", "--set=context=32", "--set=batch_size=4"

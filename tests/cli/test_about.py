@@ -13,12 +13,12 @@ from types import SimpleNamespace
 import click
 import pytest
 
+from lab.daemon.helpers import Home, p2ptrain
 from p2ptrain.cli.commands import update
 from p2ptrain.cli.common.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
 from p2ptrain.cli.main import COMMANDS, FIRST_COMMANDS
 from p2ptrain.operations import updating
 from p2ptrain.protocol.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
-from tests.daemon.helpers import Home, p2ptrain
 from tests.systems import IS_WINDOWS
 
 PROGRAM = [sys.executable, "-m", "p2ptrain"]

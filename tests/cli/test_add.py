@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.own_files import other_customers, own_cache, write_pictures, write_story, write_table
+from lab.own_files import other_customers, own_cache, write_pictures, write_story, write_table
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__, "forked_trainers")
 

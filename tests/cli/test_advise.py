@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import p2ptrain
 from p2ptrain.node.strategies import load, settings
 from p2ptrain.planning.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, AdviceInputs, Fit, SwarmSpec, advise
 from p2ptrain.protocol.manifest import Manifest
-from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
 
 HOME = SwarmSpec(weights_bytes=1.1e6, peers=4, up=2.5e6, down=12.5e6, step_s=0.05)

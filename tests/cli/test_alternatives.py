@@ -4,16 +4,16 @@ import weakref
 
 import pytest
 
+from lab.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
+from lab.tasks.bases import TERMS, georgian, save_base, write_chats, write_georgian
+from lab.tasks.language_models import save_model
 from p2ptrain.models import pretrained
 from p2ptrain.planning import bases
 from p2ptrain.strategies.diloco import Config
 from tests.cli.short_runs import finishes
-from tests.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.systems import shell_words
-from tests.tasks.bases import TERMS, georgian, save_base, write_chats, write_georgian
 from tests.tasks.hub_swarms import small_shards  # noqa: F401
-from tests.tasks.language_models import save_model
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

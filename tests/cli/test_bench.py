@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.overheads import transfer
-from tests.daemon.helpers import p2ptrain
+from lab.daemon.helpers import p2ptrain
+from lab.net import transfer
 
 
 def test_bench_together_times_runs_that_reach_the_target(tmp_path):

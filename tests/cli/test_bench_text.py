@@ -6,9 +6,9 @@ import sys
 import psutil
 import pytest
 
+from lab.daemon.helpers import p2ptrain
 from p2ptrain.bench.time_slices import alternating
 from p2ptrain.system.polling import poll
-from tests.daemon.helpers import p2ptrain
 from tests.systems import wine_lacks
 
 

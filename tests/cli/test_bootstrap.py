@@ -7,6 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from lab.daemon.helpers import PACED, Home, until
 from p2ptrain.daemon.peers.invites import entry_points
 from p2ptrain.home.swarms import SwarmFolder, free_port
 from p2ptrain.net.admission.invite import EntryPoint, decode_invite
@@ -16,7 +17,6 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import PeerId, peer_from_text
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import PACED, Home, until
 from tests.systems import IS_WINE
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")

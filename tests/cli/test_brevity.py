@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lab.daemon.helpers import MARK
 from p2ptrain.display import brevity
 from tests.cli.computers import TEXT, succeeds, write_letters
-from tests.daemon.helpers import MARK
 from tests.systems import only_linux_has
 from tests.terminal import Terminal
 

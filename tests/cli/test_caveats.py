@@ -7,12 +7,12 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from lab.daemon.helpers import until
+from lab.own_files import own_cache, write_story, write_table
 from p2ptrain.protocol.scorecard import TOO_GOOD
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import loader
 from tests.cli.friends import said
-from tests.daemon.helpers import until
-from tests.own_files import own_cache, write_story, write_table
 from tests.page.helpers import fetch
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__, "forked_trainers")

@@ -5,14 +5,14 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from lab.own_files import own_cache, write_story
+from lab.tasks.language_models import CHATML, SPECIAL, facts, save_model, talks, write_records
 from p2ptrain.coordination import chat_steps
 from p2ptrain.daemon.training import late_meeting
 from p2ptrain.data.tokens import examples
 from p2ptrain.planning import server
 from p2ptrain.planning.group import GroupCosts
 from tests.cli.friends import said, solved_from
-from tests.own_files import own_cache, write_story
-from tests.tasks.language_models import CHATML, SPECIAL, facts, save_model, talks, write_records
 
 pytestmark = [pytest.mark.usefixtures(own_cache.__name__), pytest.mark.filterwarnings("ignore")]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import click
 import pytest
 
+from lab.daemon.helpers import p2ptrain
 from p2ptrain.cli.main import COMMANDS, cli
 from tests.cli.command_tree import ALL, examples
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import p2ptrain
 
 GOLDEN = Path(__file__).with_name("commands.txt")
 ROOT = Path(__file__).parents[2]

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from lab.own_files import write_pictures, write_table
 from p2ptrain.data.personal import rules
 from p2ptrain.home import consent, damage
 from p2ptrain.trainer.data import loader
@@ -17,7 +18,6 @@ from tests.cli.computers import (
     trains_to_the_end,
     write_letters,
 )
-from tests.own_files import write_pictures, write_table
 from tests.power_cuts import restore, tree_of
 from tests.systems import only_linux_has
 

@@ -14,11 +14,11 @@ from xml.etree import ElementTree
 import msgspec
 import pytest
 
+from lab.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
 from p2ptrain.bench.pipe import BaselinePipe
 from p2ptrain.cli.commands.demo import DemoPeer, DemoResult, format_result
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.daemon.forked_attach import LAUNCHER
-from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
 from tests.systems import windows_lacks
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import Home, Outcome, p2ptrain
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
-from tests.daemon.helpers import Home, Outcome, p2ptrain
 
 
 def assert_refused(outcome: Outcome, *words: str) -> None:

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
+from lab.daemon.helpers import Home, Outcome, p2ptrain
 from tests.cli.command_tree import ALL, examples
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home, Outcome, p2ptrain
 from tests.systems import shell_words
 
 SHORTER = {

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
+from lab.daemon.helpers import MARK, PATIENCE_S, until
+from lab.own_files import own_cache, write_story, write_table  # noqa: F401
 from p2ptrain.cli.common.starting.spare import Spare
-from tests.daemon.helpers import MARK, PATIENCE_S, until
-from tests.own_files import own_cache, write_story, write_table  # noqa: F401
 
 BOTH = pytest.mark.parametrize("how", [(), ("-d",)], ids=["foreground", "background"])
 TINY = "--set=size=140k", "--set=context=32", "--set=batch_size=4", "--steps=6"

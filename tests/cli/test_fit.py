@@ -7,6 +7,9 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from lab.hollow.shapes import config_json
+from lab.own_files import own_cache, write_story  # noqa: F401
+from lab.tasks.language_models import save_model
 from p2ptrain.home.config import Config, LimitSettings
 from p2ptrain.models.gpt import SIZES
 from p2ptrain.operations.plans import fit
@@ -15,9 +18,6 @@ from p2ptrain.planning.hardware import named_card
 from p2ptrain.planning.needs import Needs, needs_of
 from p2ptrain.protocol.limits import GIB, MIB
 from tests.cli.plans import DOZEN
-from tests.hollow.shapes import config_json
-from tests.own_files import own_cache, write_story  # noqa: F401
-from tests.tasks.language_models import save_model
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from lab.daemon.helpers import MARK
 from p2ptrain.home.swarms import Swarms
-from tests.daemon.helpers import MARK
 from tests.daemon.lan import hosts, needs_root  # noqa: F401
 from tests.terminal import Terminal
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from lab.own_files import own_cache, write_story  # noqa: F401
 from p2ptrain.daemon.doctor import gpu
 from p2ptrain.home.home import Home
 from p2ptrain.operations.plans import idle_gpu
@@ -17,7 +18,6 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.system.installation import Environment
 from tests.daemon import nvidia_smi
 from tests.daemon.findings import CUDA, WITHOUT
-from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.systems import windows_lacks
 
 plays_driver = windows_lacks("shell scripts, of which one plays nvidia-smi")

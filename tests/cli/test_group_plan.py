@@ -8,8 +8,10 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from benchmarks import scale
-from benchmarks.tables import learning
+from lab import results
+from lab.own_files import own_cache, write_story  # noqa: F401
+from lab.tasks.bases import georgian
+from lab.tasks.language_models import save_model
 from p2ptrain.cli.commands.swarm import finish
 from p2ptrain.cli.common.starting import choosing
 from p2ptrain.cli.common.starting.preparing import _is_new_goal
@@ -37,10 +39,7 @@ from p2ptrain.protocol.schedule import decay, redirected
 from p2ptrain.tasks import text
 from p2ptrain.trainer import swarm_files
 from tests.cli.plans import DOZEN, LARGE
-from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.systems import shell_words
-from tests.tasks.bases import georgian
-from tests.tasks.language_models import save_model
 
 GB, DAY = 10**9, 86_400
 THURSDAY = datetime(2026, 12, 31, 20, 0)
@@ -108,12 +107,12 @@ def test_fewer_cycles_save_traffic_and_cost_time(home):
     assert many["seconds"]["8"] < 0.9 * few["seconds"]["8"]
 
 
-LARGE_BATCHES = median(one["speedup"] for one in scale.runs_of("batch"))
+LARGE_BATCHES = median(one["speedup"] for one in results.runs_of("batch"))
 
 
 @pytest.mark.parametrize(
     ("peers", "batch", "measured"),
-    [*((peers, 32, one) for peers, one in learning.speedups().items()), (8, 128, LARGE_BATCHES)],
+    [*((peers, 32, one) for peers, one in results.speedups().items()), (8, 128, LARGE_BATCHES)],
 )
 def test_the_plan_promises_the_measured_speedup(home, peers, batch, measured):
     words = "--gpu", "RTX 3060", "--peers", str(peers), "--set", f"batch_size={batch}"

@@ -10,6 +10,9 @@ import pytest
 from huggingface_hub import constants
 from msgspec.structs import replace
 
+from lab.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
+from lab.stand_in_hub import Handler, running_hub  # noqa: F401
+from lab.tasks.language_models import save_model
 from p2ptrain.data import base_model
 from p2ptrain.data.storage import hub as data_sets
 from p2ptrain.data.storage.index import HubRange
@@ -20,9 +23,6 @@ from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
 from tests.cli.computers import succeeds
-from tests.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
-from tests.stand_in_hub import Handler, running_hub  # noqa: F401
-from tests.tasks.language_models import save_model
 
 pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.filterwarnings("ignore")]
 

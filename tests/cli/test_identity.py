@@ -6,11 +6,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lab.daemon.helpers import Home, p2ptrain
 from p2ptrain.daemon.peers.peer_registry import PeerRegistry
 from p2ptrain.operations.backup import SWARM_FILES
 from p2ptrain.protocol.types import peer_text
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home, p2ptrain
 from tests.helpers import peer
 from tests.systems import IS_WINDOWS
 

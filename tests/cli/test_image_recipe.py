@@ -2,13 +2,13 @@
 
 import pytest
 
+from lab.own_files import own_cache, write_pictures
 from p2ptrain.cli.common.context import simulation_manifest
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks import cifar10
 from p2ptrain.trainer import solo
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import Setup
-from tests.own_files import own_cache, write_pictures
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 

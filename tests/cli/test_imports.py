@@ -1,8 +1,8 @@
 """Commands import only what they need, so that they start quickly."""
 
+from lab.daemon.helpers import Home
+from lab.own_files import own_cache, write_pictures, write_table  # noqa: F401
 from tests.cli.loaded_modules import imported_by, loaded
-from tests.daemon.helpers import Home
-from tests.own_files import own_cache, write_pictures, write_table  # noqa: F401
 
 HEAVY = {"torch", "numpy", "aiohttp", "cryptography"}
 

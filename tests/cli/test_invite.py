@@ -5,11 +5,11 @@ import re
 import pytest
 import segno
 
+from lab.daemon.helpers import Home
 from p2ptrain.control.api import InviteCommand
 from p2ptrain.display.invites import BLACK_ON_WHITE, BORDER, PLAIN, draw_qr, width
 from p2ptrain.net.admission.invite import decode_invite
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home
 
 
 @pytest.fixture

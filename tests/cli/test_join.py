@@ -11,7 +11,9 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.daemons.first_contribution import measure
+from lab.daemon.first_contribution import measure
+from lab.daemon.helpers import PACED, Home, Outcome
+from lab.net.nat_lab import needs_lab
 from p2ptrain.cli.common.joining import confirm_membership, prompt_for_invite, save_membership
 from p2ptrain.home.home import find_home
 from p2ptrain.home.swarms import Swarms
@@ -23,8 +25,6 @@ from p2ptrain.node import strategies
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_from_text
 from tests.daemon.conftest import MakeHome, homes_in
-from tests.daemon.helpers import PACED, Home, Outcome
-from tests.net.nat_lab import needs_lab
 from tests.net.web_site import WebSite
 
 

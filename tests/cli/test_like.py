@@ -7,11 +7,11 @@ from pydoc_data.topics import topics
 import numpy as np
 import pytest
 
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import own_cache
 from p2ptrain.cli.commands import simulate
 from p2ptrain.models.gpt import SCALE, SCALE_SIZE, SIZES
 from p2ptrain.trainer.diloco import rule
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import own_cache
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 

@@ -5,10 +5,10 @@ import urllib.request
 import msgspec
 import pytest
 
+from lab.daemon.helpers import until
 from p2ptrain.control.api import InviteCommand
 from p2ptrain.net.admission.swarm_state import SwarmState
 from p2ptrain.protocol.errors import ControlError
-from tests.daemon.helpers import until
 
 
 @pytest.fixture

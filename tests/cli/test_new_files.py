@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
+from lab.own_files import own_cache, write_table  # noqa: F401
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache, write_table  # noqa: F401
 from tests.sim.stories import HEADER, points, rows_of
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")

@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
+from lab.tasks.language_models import save_model
 from tests.cli.computers import TEXT, succeeds, trains_to_the_end, write_letters
-from tests.tasks.language_models import save_model
 
 pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.filterwarnings("ignore")]
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from lab.daemon.helpers import MARK, ROOT
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import MARK, ROOT
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 

@@ -8,9 +8,9 @@ import psutil
 import pytest
 from safetensors.numpy import load_file
 
+from lab.daemon.helpers import until
 from p2ptrain.display.formatting import number
 from p2ptrain.home import outcome, result
-from tests.daemon.helpers import until
 from tests.page.swarms import published, run, text
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")

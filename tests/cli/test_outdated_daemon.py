@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import Home
 from p2ptrain.control import build
 from p2ptrain.daemon.doctor import diagnosis as doctor
 from p2ptrain.home.home import Home as HomeFolder
 from p2ptrain.tui.connection import Node, ViewModel, live
 from p2ptrain.tui.views.computer import greeting
-from tests.daemon.helpers import Home
 
 
 async def test_all_three_name_the_cause_and_the_remedy(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lab.own_files import own_cache, write_pictures  # noqa: F401
 from p2ptrain.cli.common.options import QuantityType
 from p2ptrain.operations import frontend
 from p2ptrain.operations.outputs import receipts
@@ -23,7 +24,6 @@ from p2ptrain.system import caches
 from tests.cli.command_tree import ALL
 from tests.cli.computers import succeeds
 from tests.daemon.conftest import homes_in
-from tests.own_files import own_cache, write_pictures  # noqa: F401
 from tests.systems import only_linux_has
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")

@@ -4,8 +4,8 @@ import json
 import socket
 from urllib.parse import urlsplit
 
+from lab.daemon.helpers import Home
 from p2ptrain.home.swarms import free_port
-from tests.daemon.helpers import Home
 from tests.page.helpers import fetch
 
 

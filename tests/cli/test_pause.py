@@ -6,10 +6,10 @@ from datetime import datetime
 import click
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.cli.commands import start
 from p2ptrain.cli.commands.pause import parse_pause
 from p2ptrain.protocol.validation import Duration
-from tests.daemon.helpers import Home
 from tests.systems import windows_lacks
 
 NOON = datetime(2026, 12, 18, 12, 0, 30)

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from lab.own_files import own_cache, write_pictures, write_resnet
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.pictures.answering import Answer
 from p2ptrain.tasks.pictures.sorting import Sorter, folder_names
 from tests.cli.friends import said, solved_from
-from tests.own_files import own_cache, write_pictures, write_resnet
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 

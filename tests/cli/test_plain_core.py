@@ -11,11 +11,11 @@ from random import Random
 import pytest
 
 import p2ptrain
+from lab.daemon.helpers import until
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.node.strategies import names
 from tests.cli.friends import said, solved_from
 from tests.cli.readme import SMALL, commands
-from tests.daemon.helpers import until
-from tests.own_files import own_cache  # noqa: F401
 
 MODULE = "class_means"
 CENTRES = (4.0, 0.0), (-4.0, 0.0), (0.0, 6.0)

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.tables.rows import latest
+from lab.own_files import own_cache, write_story  # noqa: F401
+from lab.results import latest
 from p2ptrain.coordination.budget import Budget
 from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.daemon.training.trainer import trainer_setup
@@ -27,7 +28,6 @@ from p2ptrain.strategies import diloco
 from p2ptrain.strategies.diloco.rounds import schedule
 from p2ptrain.tasks import text
 from tests.cli.plans import LARGE
-from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.systems import shell_words
 
 LAPTOP = Hardware(name="CPU", memory_bytes=8 * 10**9, is_gpu=False, flops=2e11, muon_flops=2e11)

@@ -5,10 +5,10 @@ import time
 import pytest
 import torch
 
+from lab.own_files import own_cache, write_story  # noqa: F401
 from p2ptrain.data.tokens.corpus import BLOCKS_ON_DEMAND, TokenCache
 from p2ptrain.data.tokens.encoder import TextEncoder
 from p2ptrain.planning import timing, trial
-from tests.own_files import own_cache, write_story  # noqa: F401
 
 WORK_S = 0.07  # several of the ticks of 16 ms in which Windows counts CPU time
 CPU = torch.device("cpu")

@@ -12,10 +12,10 @@ import openpyxl
 import pytest
 from PIL import Image
 
-from tests.daemon.helpers import until
-from tests.own_files import orders, own_cache, people, records, write_parquet, write_pictures, write_table
+from lab.daemon.helpers import until
+from lab.own_files import orders, own_cache, people, records, write_parquet, write_pictures, write_table
+from lab.tasks.language_models import CHATML, save_model, talk, write_records
 from tests.page.helpers import fetch
-from tests.tasks.language_models import CHATML, save_model, talk, write_records
 
 pytestmark = [
     pytest.mark.usefixtures(own_cache.__name__, "forked_trainers"),

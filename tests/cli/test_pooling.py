@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import ROOT
+from lab.own_files import own_cache, write_pictures, write_resnet
 from tests.cli.friends import said, solved_from
-from tests.daemon.helpers import ROOT
-from tests.own_files import own_cache, write_pictures, write_resnet
 from tests.systems import shell_words
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)

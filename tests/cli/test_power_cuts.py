@@ -4,6 +4,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from lab.own_files import write_table
 from p2ptrain.cli.commands import start
 from p2ptrain.home import damage
 from p2ptrain.operations.outputs.guard import Outputs
@@ -18,7 +19,6 @@ from tests.cli.computers import (
     trains_to_the_end,
     write_letters,
 )
-from tests.own_files import write_table
 from tests.power_cuts import Disk, restore
 from tests.systems import only_linux_has
 

@@ -8,6 +8,9 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import until
+from lab.own_files import orders, own_cache, people, records, write_table
+from lab.tasks.language_models import write_records
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.data.personal import rules
 from p2ptrain.data.storage import supply
@@ -19,9 +22,6 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import caches
 from tests.cli.short_runs import TINY, finishes
-from tests.daemon.helpers import until
-from tests.own_files import orders, own_cache, people, records, write_table
-from tests.tasks.language_models import write_records
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__, "forked_trainers")
 

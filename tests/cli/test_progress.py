@@ -9,9 +9,9 @@ from io import StringIO
 import msgspec
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.cli.common.progress import ERASE, StatusLine
 from p2ptrain.control.api import Endpoint
-from tests.daemon.helpers import Home
 
 WITH_SHORT_TIMEOUT = """
 import socket

@@ -3,6 +3,10 @@
 import pytest
 import yaml
 
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import own_cache, write_story  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.daemon.public.profile import set_profile
 from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.home.config import Config
@@ -12,10 +16,6 @@ from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.protocol.effects import Checkpoint
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import own_cache, write_story  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
-from tests.trainer.helpers import InspectedEngine
 
 
 @pytest.fixture

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
+from lab.daemon.helpers import ROOT, until
+from lab.own_files import own_cache  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
 from tests.cli.readme import SMALL, commands, real_run
-from tests.daemon.helpers import ROOT, until
-from tests.own_files import own_cache  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from lab.own_files import write_table
 from p2ptrain.home.swarms import Swarms
 from tests.cli.computers import TEXT, succeeds, trains_to_the_end, write_letters
-from tests.own_files import write_table
 from tests.power_cuts import tree_of
 
 pytestmark = [pytest.mark.usefixtures("forked_trainers", "drafts_here"), pytest.mark.filterwarnings("ignore")]

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.bench.local_swarm import AccuracyPoint
 from p2ptrain.cli.commands.demo import DemoPeer, DemoResult, comparison_chart, mean_curve
 from p2ptrain.cli.commands.report.charts import ReportLink, shares
@@ -14,7 +15,6 @@ from p2ptrain.cli.commands.report.command import ReportMetadata, links, render
 from p2ptrain.control.api import PeerTraffic, Point, Sighting
 from p2ptrain.home.history import MetricsWriter
 from p2ptrain.operations.results.report_data import ReportData, TimeSpent, build_report_data, with_totals
-from tests.daemon.helpers import Home
 
 EVIL = (
     '"><script>alert(1)</script>',

@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from lab.daemon.helpers import Home, p2ptrain
 from p2ptrain.home.home import find_home
 from p2ptrain.home.swarms import Swarms, own_identity
 from p2ptrain.node.strategies import is_personal
@@ -17,7 +18,6 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import build
 from p2ptrain.trainer.task import find
 from tests.daemon.conftest import homes_in
-from tests.daemon.helpers import Home, p2ptrain
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 

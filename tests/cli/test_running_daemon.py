@@ -10,11 +10,11 @@ import msgspec
 import psutil
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.control.api import PeerTraffic, Status, SwarmView
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.node.lifecycle import NodeView
 from tests.daemon.conftest import homes_in
-from tests.daemon.helpers import Home
 from tests.systems import wine_lacks
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")

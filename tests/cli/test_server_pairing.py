@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import PACED, Home, until
 from p2ptrain.cli.commands import publish as publish_command
 from p2ptrain.daemon.public.servers import CODE_LIFE, ServerList
 from p2ptrain.daemon.public.unpaired import unpaired_options
@@ -18,7 +19,6 @@ from p2ptrain.net.admission.server_pairing import PairingCode
 from p2ptrain.operations.swarms import publishing
 from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import PACED, Home, until
 from tests.daemon.server import Server
 
 CODE = PairingCode(bytes(16)).encode()

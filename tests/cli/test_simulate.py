@@ -6,6 +6,7 @@ import click
 import msgspec
 import pytest
 
+from lab.daemon.helpers import p2ptrain
 from p2ptrain.cli.common.options import split_settings, with_steps
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.manifest import Manifest
@@ -13,7 +14,6 @@ from p2ptrain.sim import scenario
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import SimSummary
 from p2ptrain.sim.trainer import Learner
-from tests.daemon.helpers import p2ptrain
 
 KEYS = {
     "seed",

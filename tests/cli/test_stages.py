@@ -11,6 +11,9 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
+from lab.daemon.helpers import until
+from lab.own_files import own_cache, records, write_story  # noqa: F401
+from lab.tasks.language_models import save_model, talk, write_records
 from p2ptrain.migrations.manifest import of_stage
 from p2ptrain.operations.data import data_stamp
 from p2ptrain.planning.stage import rising
@@ -20,11 +23,8 @@ from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
 from tests.cli.plans import DOZEN
 from tests.cli.short_runs import TINY, finishes
-from tests.daemon.helpers import until
-from tests.own_files import own_cache, records, write_story  # noqa: F401
 from tests.page.helpers import fetch
 from tests.systems import shell_words
-from tests.tasks.language_models import save_model, talk, write_records
 
 pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.filterwarnings("ignore")]
 

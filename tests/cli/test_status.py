@@ -6,12 +6,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
+from lab.tui.made import FakeNode, frames
 from p2ptrain.cli.commands import status as command
 from p2ptrain.cli.commands.status import format_status
 from p2ptrain.control.api import Contribution, Manners, Progress, RoleView, Status
 from p2ptrain.coordination.shared_state import Transfer
 from p2ptrain.display.formatting import human_bytes, human_seconds, lasting
-from tests.tui.made import FakeNode, frames
 
 
 @pytest.fixture

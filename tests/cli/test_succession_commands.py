@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import Home
 from p2ptrain.net.admission.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.types import peer_text
-from tests.daemon.helpers import Home
 
 OTHER, PEST = Identity.create(), Identity.create()
 

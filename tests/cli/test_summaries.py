@@ -3,10 +3,10 @@
 import pytest
 from safetensors.numpy import load_file
 
+from lab.daemon.helpers import until
+from lab.own_files import own_cache, write_pictures, write_resnet, write_table
 from p2ptrain.home.summaries import SummaryStore
 from tests.cli.friends import said, solved_from
-from tests.daemon.helpers import until
-from tests.own_files import own_cache, write_pictures, write_resnet, write_table
 from tests.tasks.table_files import KINDS, kinds_of_rows
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__, "forked_trainers")

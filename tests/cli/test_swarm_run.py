@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from lab.daemon.helpers import Home, end_in_order, p2ptrain, until
 from p2ptrain.control.api import Status
 from p2ptrain.home import journal
 from p2ptrain.home.journal import Header, Journal
 from p2ptrain.protocol import inputs, limits
 from tests.daemon.conftest import MakeHome, homes_in
-from tests.daemon.helpers import Home, end_in_order, p2ptrain, until
 from tests.systems import only_linux_has
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")

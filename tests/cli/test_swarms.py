@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import Home
 from p2ptrain.cli.commands.invite import invite_message
 from p2ptrain.net.admission import swarm_list
 from p2ptrain.net.admission.invite import decode_invite
@@ -27,7 +28,6 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system.installation import SYSTEMS, install_command, source_url
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home
 from tests.net.web_site import WebSite
 
 PAGE = "https://swarm.example/net"

@@ -10,11 +10,11 @@ import msgspec
 import pytest
 from safetensors.torch import load_file
 
+from lab.daemon.helpers import Home, p2ptrain
 from p2ptrain.cli.commands.task.command import package_names
 from p2ptrain.operations.tasks.loading import short_name, warn_if_missing
 from p2ptrain.trainer import task as tasks
 from tests.cli.loaded_modules import loaded
-from tests.daemon.helpers import Home, p2ptrain
 
 
 @pytest.fixture

@@ -11,12 +11,12 @@ import pytest
 from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
+from lab.daemon.helpers import Outcome, p2ptrain
 from p2ptrain.cli.commands.task.compare import VARIANTS_MAX, combine
 from p2ptrain.cli.common.plots import COLOURS
 from p2ptrain.operations.tasks.comparing import TaskVariant
 from p2ptrain.trainer import solo
 from p2ptrain.trainer.process.messages import Setup
-from tests.daemon.helpers import Outcome, p2ptrain
 from tests.trainer.conftest import toys  # noqa: F401
 
 SEVEN = ("sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "nadam")

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.operations.data import sample_text
 from p2ptrain.trainer import swarm_files
-from tests.daemon.helpers import Home
 from tests.systems import only_linux_has
 
 

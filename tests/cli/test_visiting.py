@@ -3,8 +3,8 @@
 import pytest
 from safetensors.numpy import load_file
 
+from lab.daemon.helpers import until
 from p2ptrain.node.strategies import known
-from tests.daemon.helpers import until
 from tests.page.swarms import published, run
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")

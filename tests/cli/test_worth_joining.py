@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from lab.own_files import own_cache, write_story, write_table
 from tests.cli.friends import said
-from tests.own_files import own_cache, write_story, write_table
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__, "forked_trainers")
 

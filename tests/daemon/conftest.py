@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon.helpers import TRAINER_MODULE, Home, fork_server
+from lab.daemon.helpers import TRAINER_MODULE, Home, fork_server
 
 MakeHome = Callable[..., Home]
 

@@ -1,16 +1,15 @@
 """A fixture that forks the daemons of custom loops from a preloaded server. Import it to use it."""
 
 import sys
-from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import DAEMON_MODULES, STARTUP, fork_server
 from p2ptrain.trainer.process import attach
-from tests.daemon.helpers import DAEMON_MODULES, fork_server
 
 LAUNCHER = f"""
 import sys
-sys.path.append({str(Path(__file__).with_name("startup"))!r})
+sys.path.append({str(STARTUP)!r})
 from fork_server import launch
 del sys.orig_argv[1:4]  # leaves `python -m MODULE`
 launch(sys.argv[1])

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.daemon.helpers import Home, Outcome, run_inside, wait_for_link
-from tests.net.namespaces import inside
+from lab.daemon.helpers import Home, Outcome, run_inside, wait_for_link
+from lab.net.namespaces import inside
 
 needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0 or shutil.which("ip") is None,

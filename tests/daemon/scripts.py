@@ -17,8 +17,8 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, IterableDataset
 
 import p2ptrain
+from lab.tasks.language_models import tokenizer
 from p2ptrain.trainer.libraries import require
-from tests.tasks.language_models import tokenizer
 
 STEPS, BATCH = 24, 4
 ROWS = (torch.randint(32, (144, 1), generator=torch.Generator().manual_seed(0)) + torch.arange(8)) % 32 + 11

@@ -9,10 +9,10 @@ from contextlib import suppress
 
 import pytest
 
+from lab.daemon.helpers import Home, fork, until
 from p2ptrain.cli.common.starting.pair_server import is_waiting
 from p2ptrain.home.home import Home as HomeFolder
 from p2ptrain.home.swarms import PORT_FIRST
-from tests.daemon.helpers import Home, fork, until
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 PORTS_EACH = 250

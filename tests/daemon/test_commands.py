@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.control.api import InviteCommand, PeerCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.peers.peer_registry import PeerRegistry
@@ -13,7 +14,6 @@ from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.daemon.conftest import homes_in
-from tests.daemon.helpers import Home
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 import tomlkit
 
+from lab.daemon.helpers import Home
 from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.home.config import Config, load_config, plain, read_config
 from p2ptrain.home.swarms import Swarms, free_port
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.process.messages import HEAD_BYTES, decode_setup, frame
-from tests.daemon.helpers import Home
 
 
 def write(home: Home, text: str | bytes) -> None:

@@ -13,8 +13,8 @@ from contextlib import suppress
 import psutil
 import pytest
 
+from lab.daemon.helpers import Home, StallMonitor, until
 from tests.daemon.conftest import MakeHome, homes_in
-from tests.daemon.helpers import Home, StallMonitor, until
 from tests.systems import IS_WINDOWS
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")

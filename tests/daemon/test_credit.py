@@ -8,6 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import Outcome, p2ptrain
+from lab.whole import computers
+from lab.whole.computers import Computer, World, simulated
 from p2ptrain.control.api import DeviceView
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.public.credit import card_class
@@ -15,9 +18,6 @@ from p2ptrain.home.config import Config, load_config
 from p2ptrain.home.home import Home
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_text
-from tests.daemon.helpers import Outcome, p2ptrain
-from tests.whole import computers
-from tests.whole.computers import Computer, World, simulated
 
 BOOTSTRAPS = ("pc0", "pc1")
 

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.protocol.errors import P2PTrainError
-from tests.daemon.helpers import Home
 
 pytestmark = pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")
 

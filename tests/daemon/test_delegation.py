@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 
+from lab.daemon.helpers import Home, until
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.admission.invite import decode_invite
 from p2ptrain.net.admission.swarm_state import read_state
@@ -11,7 +12,6 @@ from p2ptrain.net.trust.certificates import Role, read_chain, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.types import peer_text
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home, until
 
 pytestmark = pytest.mark.usefixtures("short_timers")
 

@@ -17,6 +17,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import Home
 from p2ptrain.cli.commands.doctor import GLYPHS, format_finding, summary
 from p2ptrain.control.api import Endpoint, Finding
 from p2ptrain.daemon.doctor import computer, network
@@ -35,7 +36,6 @@ from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStep
 from tests.daemon.findings import CPU, WITHOUT, assert_problem, of
-from tests.daemon.helpers import Home
 from tests.systems import IS_WINDOWS, windows_lacks
 
 needs_root = pytest.mark.skipif(

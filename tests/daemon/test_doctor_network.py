@@ -12,6 +12,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lab.daemon.helpers import until, wait_for_link
+from lab.daemon.homes import PATIENCE_S, Daemon
+from lab.net.namespaces import inside
+from lab.net.nat_lab import Lab, needs_lab
 from p2ptrain.bench.local_swarm import CONFIG
 from p2ptrain.control.api import Finding
 from p2ptrain.control.client import Client
@@ -29,11 +33,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
 from tests.daemon.findings import assert_problem, of
-from tests.daemon.helpers import until, wait_for_link
-from tests.daemon.homes import PATIENCE_S, Daemon
 from tests.net.conftest import Node, Swarm
-from tests.net.namespaces import inside
-from tests.net.nat_lab import Lab, needs_lab
 
 ANNA, BERT = PeerId(bytes(32)), PeerId(bytes([1]) * 32)
 OURS, WRONG = Address("5.5.5.9", 4001), Address("6.6.6.6", 4001)

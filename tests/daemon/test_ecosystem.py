@@ -15,6 +15,8 @@ import torch
 from PIL import Image
 from safetensors.torch import load_file
 
+from lab.daemon.helpers import MARK, until
+from lab.own_files import own_cache, tokenizer_of_story, write_pictures, write_resnet, write_story  # noqa: F401
 from p2ptrain import attach
 from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.data.records.plain import END_TOKEN
@@ -29,8 +31,6 @@ from p2ptrain.trainer.result import build
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
-from tests.daemon.helpers import MARK, until
-from tests.own_files import own_cache, tokenizer_of_story, write_pictures, write_resnet, write_story  # noqa: F401
 from tests.systems import only_linux_has
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other

@@ -5,8 +5,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from lab.daemon.helpers import until
 from p2ptrain import attach
-from tests.daemon.helpers import until
 
 pytestmark = pytest.mark.thorough  # test_fine_tuning.py covers the same with fewer daemons
 

@@ -11,11 +11,11 @@ from safetensors.torch import load_file
 from torch import nn
 
 import p2ptrain
+from lab.daemon.helpers import until
+from lab.own_files import customers, own_cache, write_table  # noqa: F401
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.trainer.training.learning_rate import LoopGain
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
-from tests.daemon.helpers import until
-from tests.own_files import customers, own_cache, write_table  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 

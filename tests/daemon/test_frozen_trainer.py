@@ -5,11 +5,11 @@ import signal
 import psutil
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.training.watchdog import TICK_S, Watchdog
 from p2ptrain.trainer.process.duty import WorkClock
 from p2ptrain.trainer.process.messages import TrainerActivity
-from tests.daemon.helpers import Home
 from tests.systems import only_linux_has
 
 

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.daemon.training.shards import ShardService
 from p2ptrain.data.storage.cache import ShardCache
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.trainer.swarm_files import reference_of
 from p2ptrain.trainer.weights import checkpoint
-from tests.daemon.helpers import Home
 from tests.helpers import peer
 
 COUNT = 40

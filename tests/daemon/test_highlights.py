@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from lab.whole.loop import VirtualLoop
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.daemon.reporting import highlights
 from p2ptrain.daemon.reporting.highlights import FILE, Highlights, show_notification
@@ -19,7 +20,6 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.process.messages import SampleReply
 from p2ptrain.trainer.sentences import whole_sentence
 from tests.systems import windows_lacks
-from tests.whole.loop import VirtualLoop
 
 
 class Desk:

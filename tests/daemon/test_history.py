@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import until
+from lab.tui.made import frames
 from p2ptrain.cli.commands.history import format_history, format_lineage
 from p2ptrain.control.api import Point, Sighting, Turn
 from p2ptrain.daemon.reporting.recorder import TrainingMeter
@@ -19,8 +21,6 @@ from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, N
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Slot
-from tests.daemon.helpers import until
-from tests.tui.made import frames
 
 
 @pytest.fixture(autouse=True)

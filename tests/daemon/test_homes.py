@@ -8,11 +8,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lab.daemon.homes import Daemon
+from lab.net.nat_lab import Lab, needs_lab
 from p2ptrain.control.api import Status
 from p2ptrain.home.swarms import Swarms
 from p2ptrain.net.admission.invite import Invite, decode_invite
-from tests.daemon.homes import Daemon
-from tests.net.nat_lab import Lab, needs_lab
 
 pytestmark = [
     pytest.mark.usefixtures("forked_trainers"),

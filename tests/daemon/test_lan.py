@@ -3,8 +3,8 @@
 import re
 from concurrent.futures import ThreadPoolExecutor
 
+from lab.daemon.helpers import p2ptrain, until
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import p2ptrain, until
 from tests.daemon.lan import Host, hosts, ip, needs_root  # noqa: F401
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import PATIENCE_S, Home, until
 from p2ptrain.cli.common.starting import background
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.home import history
@@ -20,7 +21,6 @@ from p2ptrain.home.home import lock_home
 from p2ptrain.home.swarms import free_port
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
-from tests.daemon.helpers import PATIENCE_S, Home, until
 from tests.systems import windows_lacks
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import Home, until
 from p2ptrain.daemon.peers.membership import IssuerRole
 from p2ptrain.daemon.public.stewardship import Stewardship
 from p2ptrain.home.swarms import Swarms
@@ -15,7 +16,6 @@ from p2ptrain.net.trust.certificates import Role, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home, until
 
 pytestmark = pytest.mark.usefixtures("short_timers")
 

@@ -18,6 +18,8 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 import p2ptrain
+from lab.daemon.helpers import MARK, end_all, processes, until
+from lab.daemon.helpers import p2ptrain as command
 from p2ptrain import Attached
 from p2ptrain.attached import link, member
 from p2ptrain.control.client import Client
@@ -25,8 +27,6 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError
 from p2ptrain.tasks import digits
 from p2ptrain.trainer.process.attach import AttachRequest, DaemonProcess
 from tests.daemon.forked_attach import forked_attach, usual_start  # noqa: F401
-from tests.daemon.helpers import MARK, end_all, processes, until
-from tests.daemon.helpers import p2ptrain as command
 from tests.systems import IS_WINDOWS
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import pytest
 
+from lab.own_files import own_cache, story, write_story  # noqa: F401
 from tests.cli.short_runs import TINY
-from tests.own_files import own_cache, story, write_story  # noqa: F401
 
 pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.filterwarnings("ignore")]
 

@@ -11,6 +11,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import p2ptrain
+from lab.tui.made import frames
+from lab.whole import computers, seal
+from lab.whole.computers import Computer, World, simulated
+from lab.whole.loop import VirtualLoop
 from p2ptrain.cli.commands.status import format_status
 from p2ptrain.control.api import Progress, RecentSample, Status
 from p2ptrain.control.client import Client
@@ -27,11 +32,6 @@ from p2ptrain.protocol.inputs import Assigned
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.process.messages import SampleReply
 from tests.cli.plans import DOZEN
-from tests.daemon.helpers import p2ptrain
-from tests.tui.made import frames
-from tests.whole import computers, seal
-from tests.whole.computers import Computer, World, simulated
-from tests.whole.loop import VirtualLoop
 
 
 def paced(*counts: tuple[float, ...]) -> Pace:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.homes import Daemon
+from lab.net.nat_lab import Home, Lab, needs_lab
 from p2ptrain.control.api import Status
 from p2ptrain.home.swarms import Swarms
-from tests.daemon.homes import Daemon
-from tests.net.nat_lab import Home, Lab, needs_lab
 
 pytestmark = [needs_lab, pytest.mark.nat, pytest.mark.usefixtures("short_timers")]
 

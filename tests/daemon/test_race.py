@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.own_files import own_cache, write_table  # noqa: F401
+from lab.own_files import own_cache, write_table  # noqa: F401
 
 TOO_HIGH = 0.1
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.bench.local_swarm import CONFIG
 from p2ptrain.home.history import read
-from tests.daemon.helpers import Home
 from tests.systems import only_linux_has
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")

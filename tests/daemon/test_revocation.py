@@ -2,11 +2,11 @@
 
 import pytest
 
+from lab.daemon.helpers import Home, until
 from p2ptrain.daemon.peers.membership import WAS_REVOKED
 from p2ptrain.net.admission.swarm_state import SwarmState, read_state
 from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home, until
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 

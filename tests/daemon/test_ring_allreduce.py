@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.overheads.ring import measure
+from lab.net.ring import measure
 from p2ptrain.daemon.training import ring_allreduce
 from p2ptrain.daemon.training.ring_allreduce import RingError, RingPosition, average
 from p2ptrain.protocol.effects import Reduce

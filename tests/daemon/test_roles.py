@@ -4,6 +4,9 @@ import asyncio
 
 import pytest
 
+from lab.whole.computers import World, simulated
+from lab.whole.loop import HERE
+from lab.whole.worker import Worker
 from p2ptrain.control.api import SetCommand
 from p2ptrain.daemon import daemon
 from p2ptrain.daemon.control_server import DaemonCommands
@@ -15,9 +18,6 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies.gossip.averaging import Averaging
 from p2ptrain.trainer.process.messages import Crashed, TrainerInfo
 from tests.helpers import first_of
-from tests.whole.computers import World, simulated
-from tests.whole.loop import HERE
-from tests.whole.worker import Worker
 
 
 @pytest.fixture

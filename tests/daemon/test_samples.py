@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.daemon.helpers import until
+from lab.daemon.helpers import until
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 

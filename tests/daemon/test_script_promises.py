@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader
 
+from lab.daemon.helpers import MARK, until
 from p2ptrain import attach
 from p2ptrain.attached import batches
 from p2ptrain.attached.link import Link
@@ -20,7 +21,6 @@ from p2ptrain.home.swarms import free_port
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.trainer.libraries import require
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
-from tests.daemon.helpers import MARK, until
 from tests.daemon.scripts import SCRIPTS, STEPS, TRAIN, Member, Stream
 from tests.systems import only_linux_has
 

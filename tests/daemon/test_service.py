@@ -12,13 +12,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from lab.daemon.helpers import p2ptrain
 from p2ptrain.cli.common.output import is_live, say
 from p2ptrain.daemon import service as systemd
 from p2ptrain.daemon import supervisor
 from p2ptrain.daemon.service import program_of, service_of, settings_of_environment
 from p2ptrain.home.home import Home
 from tests.daemon import nvidia_smi
-from tests.daemon.helpers import p2ptrain
 from tests.systems import only_linux_has, windows_lacks
 
 ODD = "a b%c$d;'é"

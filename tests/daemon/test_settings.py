@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import Home
 from p2ptrain.control.api import SetCommand, Setting
 from p2ptrain.control.client import Client
 from p2ptrain.display.formatting import setting_value
 from p2ptrain.home.config import Config, get, load_config, parse, put, settings, variable
 from p2ptrain.home.settings import LiveSettings, in_toml, show, write
 from p2ptrain.protocol.errors import ConfigError, ControlError
-from tests.daemon.helpers import Home
 from tests.systems import wine_lacks
 
 OWN = """\

@@ -4,14 +4,14 @@ import socket
 
 import pytest
 
+from lab.daemon.helpers import until
+from lab.own_files import customers, own_cache, records, write_parquet, write_table  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
 from p2ptrain.data.shards import dealing as shared_data
 from p2ptrain.data.shards import hub_survey
 from p2ptrain.data.storage.cache import ShardCache
 from p2ptrain.data.storage.index import load_index
 from p2ptrain.net.admission.invite import decode_invite
-from tests.daemon.helpers import until
-from tests.own_files import customers, own_cache, records, write_parquet, write_table  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")
 

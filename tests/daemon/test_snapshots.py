@@ -5,9 +5,9 @@ import json
 import pytest
 from safetensors.torch import load_file
 
+from lab.daemon.helpers import until
 from p2ptrain.home import snapshots
 from p2ptrain.home.swarms import free_port
-from tests.daemon.helpers import until
 from tests.page.helpers import fetch
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon.helpers import ROOT
-from tests.daemon.startup.stand_in import EXIT_CODE
+from lab.daemon.helpers import ROOT
+from lab.daemon.startup.stand_in import EXIT_CODE
 
 PRINT_TIMER = "from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S; print(SAVE_EVERY_S)"
 

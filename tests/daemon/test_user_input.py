@@ -11,13 +11,13 @@ from pathlib import Path
 import click
 import pytest
 
+from lab.daemon.helpers import PACED, p2ptrain
 from p2ptrain.cli.commands import join
 from p2ptrain.daemon.reporting.logs import ConsoleFormatter
 from p2ptrain.net.admission.invite import decode_invite
 from p2ptrain.operations import updating
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.validation import Rate
-from tests.daemon.helpers import PACED, p2ptrain
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import end_in_order
 from tests.daemon.conftest import homes_in
-from tests.daemon.helpers import end_in_order
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 

@@ -13,6 +13,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lab.daemon.helpers import Home
+from lab.tui.made import frames
 from p2ptrain.control.api import Endpoint, Frame, Point, Status, Turn
 from p2ptrain.control.client import Client
 from p2ptrain.control.live import watch
@@ -23,8 +25,6 @@ from p2ptrain.daemon.reporting.logs import events, logger, logging_to
 from p2ptrain.daemon.reporting.recorder import WatchFeed
 from p2ptrain.home.history import MetricsWriter
 from p2ptrain.protocol.errors import ConfigError, ControlError
-from tests.daemon.helpers import Home
-from tests.tui.made import frames
 
 
 def point(step: int) -> Point:

@@ -10,6 +10,7 @@ import aiohttp
 import psutil
 import pytest
 
+from lab.daemon.helpers import PACED, until
 from p2ptrain.daemon import service
 from p2ptrain.daemon.doctor.findings import open_firewall
 from p2ptrain.daemon.resources.sensors.systems import this_system
@@ -19,7 +20,6 @@ from p2ptrain.net.reach.client import explain
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.weights.checkpoint import newest_first
 from p2ptrain.trainer.weights.tensor_file import TensorFile
-from tests.daemon.helpers import PACED, until
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "win32", reason="needs Windows: `python -m tests.wine --short`"),

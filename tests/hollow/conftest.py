@@ -5,9 +5,9 @@ import sys
 import pytest
 import torch
 
+from lab.hollow import card
 from p2ptrain.trainer import activity
 from p2ptrain.trainer.device import release_gpu_memory
-from tests.hollow import card
 
 collect_ignore_glob = [] if card.IS_PLUGGED_IN else ["test_*.py"]
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+from lab.hollow import models
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.planning import continuing, rounds
 from p2ptrain.protocol import effects, inputs
@@ -24,7 +25,6 @@ from p2ptrain.trainer.diloco.weights import UNDO, SharedWeights
 from p2ptrain.trainer.training.memory import peak_bytes
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
-from tests.hollow import models
 
 EXAMPLES = 6
 FRAGMENTS = rounds.FRAGMENTS

@@ -7,6 +7,8 @@ import sys
 import pytest
 import torch
 
+from lab.hollow import models
+from lab.hollow.shapes import config_json
 from p2ptrain.models.gpt import SIZES
 from p2ptrain.planning import bases, continuing
 from p2ptrain.planning import footprint as planning_footprint
@@ -20,8 +22,7 @@ from p2ptrain.tasks import text
 from p2ptrain.trainer.device import release_gpu_memory
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.evaluate import evaluating
-from tests.hollow import member, models
-from tests.hollow.shapes import config_json
+from tests.hollow import member
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

@@ -7,11 +7,11 @@ from functools import partial
 
 import pytest
 
+from lab.hollow import card, models
 from p2ptrain.models.gpt import SIZES
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.trainer import activity
-from tests.hollow import card, models
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the compiler's own
 
@@ -79,7 +79,7 @@ def test_it_trains_while_a_browser_holds_800_mib():
 @pytest.mark.thorough
 def test_it_trains_on_an_rtx_2060_under_windows():
     """Torch asks what the card is only once in a process."""
-    script = "from tests.hollow.models import *; print(settled(engine(batch_size=2)).tuner)"
+    script = "from lab.hollow.models import *; print(settled(engine(batch_size=2)).tuner)"
     rtx_2060 = {"CARD_SM": "75", "CARD_MIB": "6144", "CARD_FREE_MIB": "5105"}
     printed = subprocess.check_output([sys.executable, "-c", script], env=os.environ | rtx_2060, text=True)
     assert "in fp16" in printed

@@ -8,7 +8,7 @@ import tomllib
 
 import pytest
 
-from tests.daemon.helpers import ROOT
+from lab.daemon.helpers import ROOT
 
 LINUX, WINDOWS, MAC = "x86_64-manylinux_2_28", "x86_64-pc-windows-msvc", "aarch64-apple-darwin"
 SYSTEMS = {"Linux": LINUX, "Windows": WINDOWS, "Apple silicon": MAC}

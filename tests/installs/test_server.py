@@ -8,12 +8,12 @@ import urllib.request
 
 import pytest
 
+from lab.daemon.helpers import MARK, ROOT
+from lab.own_files import own_cache  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
 from p2ptrain.cli.common.output import INTERNAL_ERROR
 from tests.cli.readme import real_run
-from tests.daemon.helpers import MARK, ROOT
 from tests.daemon.server import Server
-from tests.own_files import own_cache  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.systems import only_linux_has
 
 pytestmark = [only_linux_has("the server's instructions"), pytest.mark.filterwarnings("ignore")]

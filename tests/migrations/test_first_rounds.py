@@ -9,6 +9,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from lab.daemon.helpers import until
 from p2ptrain.daemon.training.kept_weights import KeptWeights
 from p2ptrain.migrations import checkpoints, first_rounds
 from p2ptrain.migrations import folder as migration
@@ -22,7 +23,6 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.checkpoint import LATEST, peek
 from p2ptrain.trainer.weights.tensor_file import TensorFile
 from p2ptrain.trainer.weights.vector import Vector
-from tests.daemon.helpers import until
 from tests.migrations.older_folders import best_weights, first_pair, found, keep, put_files
 
 daemons = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")

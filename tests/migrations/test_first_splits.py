@@ -6,6 +6,7 @@ from random import Random
 import numpy as np
 import pytest
 
+from lab.own_files import own_cache, write_pictures, write_table  # noqa: F401
 from p2ptrain.data.sources import splits
 from p2ptrain.data.sources.encoding import MIXED
 from p2ptrain.migrations import data
@@ -15,7 +16,6 @@ from p2ptrain.tasks.pictures import task as pictures
 from p2ptrain.tasks.table import task as table
 from p2ptrain.tasks.table.examples import own_rows
 from tests.migrations.older_runs import older_run
-from tests.own_files import own_cache, write_pictures, write_table  # noqa: F401
 from tests.power_cuts import Disk, restore
 from tests.released import facts
 from tests.released.archives import unpack

@@ -6,6 +6,8 @@ from random import Random
 
 import pytest
 
+from lab.own_files import own_cache, story, write_story  # noqa: F401
+from lab.tasks.language_models import talk, write_records
 from p2ptrain.data import kept, reader
 from p2ptrain.data.personal import rules
 from p2ptrain.data.records.collection import Reader, collect
@@ -14,9 +16,7 @@ from p2ptrain.migrations import data, first_corpus, text
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text as task
 from tests.migrations.older_runs import older_run
-from tests.own_files import own_cache, story, write_story  # noqa: F401
 from tests.power_cuts import Disk, restore
-from tests.tasks.language_models import talk, write_records
 
 MARK = re.compile(r"<(\d+)>")
 

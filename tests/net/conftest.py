@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from lab.net.namespaces import Computer, inside
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.admission import join
 from p2ptrain.net.admission.admitting import Admission, AdmissionRegistry
@@ -28,7 +29,6 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.types import PeerId
-from tests.net.namespaces import Computer, inside
 
 LOOPBACK = partial(is_dialable, loopback=True)
 

@@ -13,6 +13,7 @@ from random import Random
 import psutil
 import pytest
 
+from lab.net.namespaces import Computer, inside
 from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.admission.invite import EntryPoint, Invite
 from p2ptrain.net.admission.join import join
@@ -24,7 +25,6 @@ from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId, SwarmId
-from tests.net.namespaces import Computer, inside
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore::ResourceWarning"),  # zeroconf drops sockets that it cannot bind

@@ -6,6 +6,8 @@ import socket
 
 import pytest
 
+from lab.net.lines import Line
+from lab.net.nat_lab import Lab, needs_lines
 from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.admission import join
 from p2ptrain.net.admission.invite import EntryPoint
@@ -17,8 +19,6 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import hash_blob, peer_text
 from tests.net.conftest import Node, Swarm
-from tests.net.lines import Line
-from tests.net.nat_lab import Lab, needs_lines
 
 pytestmark = [pytest.mark.nat, needs_lines]
 

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.net.nat_lab import Home, Lab, needs_lab
+from lab.net.nat_lab import Home, Lab, needs_lab
 
 pytestmark = [pytest.mark.nat, needs_lab]
 

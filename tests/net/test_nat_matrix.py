@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.net.nat_lab import PROTOCOLS, Home, Lab, needs_lab
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.reach import connector
@@ -23,7 +24,6 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import PeerId, hash_blob, peer_text
 from tests.net.conftest import CHUNK, Node, Swarm
-from tests.net.nat_lab import PROTOCOLS, Home, Lab, needs_lab
 
 pytestmark = [pytest.mark.nat, needs_lab]
 

@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
+from lab.net.namespaces import Computer
 from p2ptrain.net.channel import sockets
 from p2ptrain.net.channel.sockets import cut
-from tests.net.namespaces import Computer
 
 pytestmark = pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
 

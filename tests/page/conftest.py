@@ -2,16 +2,9 @@
 
 import pytest
 
-from tests.daemon.conftest import (  # noqa: F401
-    forked_daemons,
-    forked_trainers,
-    homes,
-    own_tasks,
-    short_timers,
-    shorten,
-)
+from lab.own_files import own_cache  # noqa: F401
+from tests.daemon.conftest import forked_daemons, forked_trainers, homes, own_tasks, short_timers, shorten  # noqa: F401
 from tests.daemon.server import server  # noqa: F401
-from tests.own_files import own_cache  # noqa: F401
 from tests.page.helpers import chromium
 from tests.page.proxy import proxy  # noqa: F401
 

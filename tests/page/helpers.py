@@ -8,12 +8,11 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from http.client import HTTPConnection
-from io import BytesIO
 from typing import Any
 
 import pytest
-from PIL import Image
 
+from lab.daemon.helpers import until
 from p2ptrain.control.overview import Overview, SwarmScore
 from p2ptrain.control.run import Account, RunPoint
 from p2ptrain.daemon.page.content import PageFacts, render, security_headers
@@ -24,26 +23,12 @@ from p2ptrain.daemon.page.swarm_page import NOT_FOUND
 from p2ptrain.home.swarms import free_port
 from p2ptrain.membership.credit.table import CreditRow, CreditTable
 from p2ptrain.trainer.process.messages import LabelledImage
-from tests.daemon.helpers import until
 
 needs_browser = pytest.mark.skipif(
     not (shutil.which("chromium") and shutil.which("chromedriver")), reason="needs chromium and chromedriver"
 )
 
 ID = "0123456789abcdef"
-HOSTILE = (
-    '"><img src=x onerror=document.title=1>',
-    "</title></style><script>alert(1)</script>",
-    "' autofocus onfocus='alert(1)",
-    "<!-- {{ 7 * 7 }} %s &lt;",
-    '\n\ndata: {"invite": "x"}\n\n\u202e\x00\x1b[2J',
-    "W" * 40,
-)
-
-
-def jpeg(side: int = 8) -> bytes:
-    Image.new("L", (side, side)).save(file := BytesIO(), "JPEG")
-    return file.getvalue()
 
 
 def facts_with(text: str, *, image: bytes | None = None, **others: Any) -> PageFacts:

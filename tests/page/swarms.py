@@ -3,8 +3,8 @@
 from pathlib import Path
 from random import Random
 
-from tests.daemon.helpers import Home
-from tests.own_files import write_story, write_table
+from lab.daemon.helpers import Home
+from lab.own_files import write_story, write_table
 
 COLUMN = "refund_paid"
 """It gives the table's target away. Its name must stay among the members."""

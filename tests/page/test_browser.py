@@ -7,13 +7,14 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from lab.daemon.helpers import until
+from lab.page.hostile import HOSTILE, jpeg
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.link import KEY_BYTES, LinkFacts
 from p2ptrain.net.admission.invite import create_invite
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import wall_clock
-from tests.daemon.helpers import until
-from tests.page.helpers import HOSTILE, chromium, facts_with, jpeg, needs_browser, serving
+from tests.page.helpers import chromium, facts_with, needs_browser, serving
 
 CONTROL_V = "\ue009v"
 

@@ -8,12 +8,12 @@ import shlex
 import pytest
 from safetensors.numpy import load_file
 
+from lab.daemon.helpers import until
 from p2ptrain.control.api import Frame
 from p2ptrain.control.client import Client
 from p2ptrain.display.formatting import human_seconds, number
 from p2ptrain.tui.connection import ViewModel
 from p2ptrain.tui.views import computer
-from tests.daemon.helpers import until
 from tests.page import swarms
 from tests.page.helpers import fetch, needs_browser
 from tests.page.swarms import run

@@ -11,11 +11,11 @@ from pathlib import Path
 import certifi
 import pytest
 
+from lab.daemon.helpers import MARK, ROOT, until
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.net.admission.invite import decode_invite
 from p2ptrain.net.admission.invite_link import make_link
 from tests.daemon.conftest import homes_in
-from tests.daemon.helpers import MARK, ROOT, until
 from tests.page import swarms
 from tests.page.helpers import fetch, needs_browser
 from tests.page.swarms import run

@@ -9,13 +9,13 @@ from datetime import UTC, datetime
 
 import pytest
 
+from lab.daemon.helpers import until
 from p2ptrain.cli.commands import update
 from p2ptrain.daemon.peers.membership import WAS_REVOKED
 from p2ptrain.display.formatting import human_bytes, in_model, percent
 from p2ptrain.operations.updating import Installation
 from p2ptrain.planning import overview
 from p2ptrain.planning.group import GroupCosts
-from tests.daemon.helpers import until
 from tests.daemon.server import Server
 from tests.page import swarms
 from tests.page.helpers import needs_browser

@@ -12,11 +12,12 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
+from lab.page.hostile import HOSTILE, jpeg
 from p2ptrain.control.run import Account, RunPoint
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.content import PageFacts, render
 from p2ptrain.membership.credit.table import CreditRow, CreditTotals
-from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
+from tests.page.helpers import facts_with, fetch, serving
 
 PLAIN = facts_with("plain")
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from lab.whole import computers, seal
+from lab.whole.computers import Computer, World, simulated
 from p2ptrain.daemon.page import showcase
 from p2ptrain.home.config import PageSettings
 from p2ptrain.protocol.manifest import Manifest
-from tests.whole import computers, seal
-from tests.whole.computers import Computer, World, simulated
 
 
 def start_with_page(computer: Computer) -> None:

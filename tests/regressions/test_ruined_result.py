@@ -2,8 +2,8 @@
 
 import pytest
 
-from benchmarks.days.books import count
-from benchmarks.days.learner import STEP_TOKENS
+from lab.days.books import count
+from lab.days.learner import STEP_TOKENS
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.sim.conformance import SimSwarm, ended, scenario, solo_loss
 from p2ptrain.trainer.diloco.weights import SharedWeights
@@ -41,7 +41,7 @@ def test_at_a_low_loss_the_result_is_refused_only_for_more_than_noise(last_loss,
     def loss(_, steps):
         return LOW_LOSS if steps < GOAL_STEPS else last_loss
 
-    monkeypatch.setattr("benchmarks.days.learner.Model.loss", loss)
+    monkeypatch.setattr("lab.days.learner.Model.loss", loss)
     monkeypatch.setattr("p2ptrain.coordination.finalisation.TRIES", 0)  # the stand-in cannot mix weights
     visits = [online(members(FOUNDER, to=1), hours=(0, 0.6))]
     run = days(visits, server=0, step_s=(1.8, 9.0), tokens=GOAL_STEPS * STEP_TOKENS).until(0.55)
@@ -69,7 +69,7 @@ def test_members_of_a_short_run_end_on_one_model_if_one_has_far_better_weights(
         return [Evaluate(tag, (soup.ref, other, soup.ref))]
 
     origins = {}
-    monkeypatch.setattr("benchmarks.days.learner.Learner._loss", loss)
+    monkeypatch.setattr("lab.days.learner.Learner._loss", loss)
     monkeypatch.setattr("p2ptrain.coordination.finalisation.ModelSoup.taste", taste)
     visits = [online(members(FOUNDER, to=1), hours=(0, 0.6))]
     run = days(visits, server=0, step_s=(1.8, 1.8), tokens=SHORT_STEPS * STEP_TOKENS)

@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
+from lab.daemon.helpers import TRAINER_MODULE, fork_server
+from lab.own_files import own_cache  # noqa: F401
 from tests.daemon.conftest import forked_daemons, home, homes, short_timers  # noqa: F401
-from tests.daemon.helpers import TRAINER_MODULE, fork_server
-from tests.own_files import own_cache  # noqa: F401
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from lab.daemon.helpers import MARK
+from lab.own_files import write_resnet
 from p2ptrain.trainer.libraries import require
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
-from tests.daemon.helpers import MARK
-from tests.own_files import write_resnet
 from tests.released import samples
 from tests.released.archives import HERE
 from tests.systems import only_linux_has

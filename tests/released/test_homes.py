@@ -10,9 +10,9 @@ import pytest
 import torch
 from safetensors import safe_open
 
+from lab.daemon.helpers import end_in_order, until
 from p2ptrain.home import damage
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
-from tests.daemon.helpers import end_in_order, until
 from tests.released import facts, script
 from tests.released.archives import HERE, NAMES, assert_within, still_shown, unpack
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon.helpers import p2ptrain
+from lab.daemon.helpers import p2ptrain
 from tests.released.outputs import COMMANDS
 
 

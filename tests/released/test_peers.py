@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.released import source
+from lab.released import source
 
 
 @pytest.fixture

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from lab.daemon.helpers import p2ptrain
 from p2ptrain.home import damage
 from p2ptrain.home.journal import events
 from p2ptrain.home.swarms import Swarms
-from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
 from tests.released.archives import assert_within, still_shown
 

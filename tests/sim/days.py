@@ -5,9 +5,9 @@
 
 from msgspec.structs import replace
 
-from benchmarks.days import books
-from benchmarks.days.learner import RUINED_AT
-from benchmarks.days.run import Run, Settings
+from lab.days import books
+from lab.days.learner import RUINED_AT
+from lab.days.run import Run, Settings
 from p2ptrain.protocol import effects
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.history_checks import engine_of

@@ -9,9 +9,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from benchmarks.days.learner import RANDOM_LOSS, STEP_TOKENS, Learner, Model
-from benchmarks.days.run import Run, Settings, world_of
-from benchmarks.days.schedules import HOUR
+from lab.days.learner import RANDOM_LOSS, STEP_TOKENS, Learner, Model
+from lab.days.run import Run, Settings, world_of
+from lab.days.schedules import HOUR
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.history_checks import engine_of

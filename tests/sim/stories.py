@@ -24,6 +24,8 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy
 
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import write_table
 from p2ptrain.home.home import Home
 from p2ptrain.home.result import ResultFile
 from p2ptrain.home.swarms import OwnData, Swarms, own_identity
@@ -38,8 +40,6 @@ from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import write_table
 
 KINDS = "abcdef"
 HEADER = [*KINDS, "kind"]

@@ -2,16 +2,7 @@
 
 import pytest
 
-from benchmarks.simulated.credit import (
-    STRATEGIES,
-    TOGETHER,
-    Replay,
-    errors,
-    gains,
-    mixed_speeds,
-    speed,
-    train,
-)
+from lab.sim.credit import STRATEGIES, TOGETHER, Replay, errors, gains, mixed_speeds, speed, train
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from benchmarks.days import books
+from lab.days import books
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco.messages import Ready, WorkClaim

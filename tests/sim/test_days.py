@@ -5,8 +5,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import books, schedules
-from benchmarks.days.learner import STEP_TOKENS
+from lab.days import books, schedules
+from lab.days.learner import STEP_TOKENS
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco.history import status
@@ -235,7 +235,7 @@ def test_a_group_takes_no_steps_that_would_miss_the_last_cycle(step_s):
 
 
 def test_a_plateau_does_not_end_a_planned_run(monkeypatch):
-    monkeypatch.setattr("benchmarks.days.learner.Model.loss", lambda *_: 3.0)
+    monkeypatch.setattr("lab.days.learner.Model.loss", lambda *_: 3.0)
     run = days([online(FOUNDER, hours=(0, 2))], server=0).until(1.9)
     assert view(run.members[0]).state == "training"
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from benchmarks.days import books
-from benchmarks.days.evening import Evening
-from benchmarks.days.quick import QuickRun
-from benchmarks.days.run import Settings
+from lab.days import books
+from lab.days.evening import Evening
+from lab.days.quick import QuickRun
+from lab.days.run import Settings
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco.history import hand_over, sources
 from p2ptrain.strategies.diloco.messages import Ready

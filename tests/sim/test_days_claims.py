@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import books
+from lab.days import books
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.shared_effects import WHOLE, Discard, Screen
 from p2ptrain.protocol.types import short

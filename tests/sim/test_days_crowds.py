@@ -5,9 +5,9 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import books
-from benchmarks.days.learner import BATCH, STEP_TOKENS
-from benchmarks.days.schedules import HOUR
+from lab.days import books
+from lab.days.learner import BATCH, STEP_TOKENS
+from lab.days.schedules import HOUR
 from p2ptrain.planning.group import GroupCosts
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco.history import status

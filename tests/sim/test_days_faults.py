@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import books, mishaps
-from benchmarks.days.learner import STEP_TOKENS
+from lab.days import books, mishaps
+from lab.days.learner import STEP_TOKENS
 from p2ptrain.protocol import effects
 from tests.anything import edge_message
 from tests.helpers import first_of

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days.run import Run, Settings
+from lab.days.run import Run, Settings
 from p2ptrain.strategies.diloco.state.catalogue import StoredCatalogue
 from tests.sim.days import catalogue, count, order, small_run, view
 from tests.sim.friends import OWN_FILES

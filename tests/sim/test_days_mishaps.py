@@ -5,8 +5,8 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import books, mishaps, schedules, troubled
-from benchmarks.days.mishaps import Mishap
+from lab.days import books, mishaps, schedules, troubled
+from lab.days.mishaps import Mishap
 from p2ptrain.protocol import effects
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.sim.invariants import BrokenInvariantError

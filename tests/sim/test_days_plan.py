@@ -5,9 +5,9 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days.learner import BATCH, STEP_TOKENS
-from benchmarks.days.schedules import HOUR
-from benchmarks.tables import learning
+from lab import results
+from lab.days.learner import BATCH, STEP_TOKENS
+from lab.days.schedules import HOUR
 from p2ptrain.coordination.gain import critical_tokens
 from p2ptrain.models.gpt import SCALE_SIZE
 from p2ptrain.planning.group import GroupCosts
@@ -142,10 +142,10 @@ def like_the_scale_model(members, steps, step_tokens):
     return run.until(0.1).members[0], asked
 
 
-@pytest.mark.parametrize(("members", "measured"), learning.speedups().items())
+@pytest.mark.parametrize(("members", "measured"), results.speedups().items())
 def test_status_shows_the_measured_speedup(members, measured):
     """With cycles as short as the lines allow, 6,000 steps have about the benchmark's 250."""
-    host, asked = like_the_scale_model(members, 6000, learning.STEP_TOKENS)
+    host, asked = like_the_scale_model(members, 6000, results.STEP_TOKENS)
     assert asked[-1].batch == 0
     assert view(host).together.speedup == pytest.approx(measured, rel=0.25)
 

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days.learner import BATCH, STEP_TOKENS, Learner
-from benchmarks.days.run import Run, Settings
+from lab.days.learner import BATCH, STEP_TOKENS, Learner
+from lab.days.run import Run, Settings
 from p2ptrain.data.batches.order import ShardOrder
 from p2ptrain.protocol.effects import Train
 from p2ptrain.sim.history_checks import engine_of

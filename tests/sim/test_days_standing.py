@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.days import books
+from lab.days import books
 from p2ptrain.protocol.types import PeerId, short
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.history_checks import engine_of

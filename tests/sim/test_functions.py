@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.functions import RASTRIGIN, ROSENBROCK, share_found
+from lab.sim.functions import RASTRIGIN, ROSENBROCK, share_found
 
 
 @pytest.mark.thorough

@@ -4,9 +4,7 @@ from statistics import fmean
 
 import pytest
 
-from p2ptrain.sim.faults import Faults
-from tests.helpers import first_of
-from tests.sim.spreading import (
+from lab.sim.spreading import (
     PERIOD_S,
     PUSH_ONLY,
     Arrivals,
@@ -14,6 +12,8 @@ from tests.sim.spreading import (
     periods_until_all_know,
     swarm,
 )
+from p2ptrain.sim.faults import Faults
+from tests.helpers import first_of
 
 # -- no message loss ---------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from lab.sim.no_config import NoConfig
 from p2ptrain.coordination.contract import Context, Event, Learned, Rules
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -26,7 +27,7 @@ from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.sim.conformance import scenario
 from p2ptrain.sim.invariants import BrokenInvariantError, InvariantChecker
 from p2ptrain.sim.scenario import build
-from tests.helpers import NoConfig, blob
+from tests.helpers import blob
 
 MEAN, OTHER = Slot(Ref("mean")), Slot(Ref("other"))
 

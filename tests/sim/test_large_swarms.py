@@ -4,12 +4,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from lab.sim.spreading import Knowledge, swarm
 from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import gc_disabled
 from p2ptrain.sim.world import World
 from tests.helpers import first_of
-from tests.sim.spreading import Knowledge, swarm
 
 LOSS = Faults(loss=0.2)
 RATE_MAX_PER_S = ReportGossipConfig().rate_max / ReportGossipConfig().period_s

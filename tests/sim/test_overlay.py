@@ -5,15 +5,7 @@ from statistics import fmean, pstdev
 
 import pytest
 
-from benchmarks.simulated.overlay import (
-    NOTICED_S,
-    REPAIRED_S,
-    SETTLE_S,
-    Overlay,
-    in_degrees,
-    links_of,
-    random_sd,
-)
+from lab.sim.overlay import NOTICED_S, REPAIRED_S, SETTLE_S, Overlay, in_degrees, links_of, random_sd
 from p2ptrain.membership import neighbours
 from p2ptrain.membership.directory import SignedContact
 from p2ptrain.membership.neighbours import DIALLED, IDLE_S, LINKS_MAX, NeighbourSelection

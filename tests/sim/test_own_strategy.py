@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from lab.daemon.helpers import p2ptrain
 from p2ptrain import strategies as built_in
 from p2ptrain.node import strategies
 from p2ptrain.node.strategies import check_known, load
@@ -16,7 +17,6 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Combined
 from p2ptrain.protocol.messages import Leave
 from p2ptrain.sim.conformance import REQUIREMENTS, FailureReporter, NotMetError, SimSwarm, examine, scenario
-from tests.daemon.helpers import p2ptrain
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 EXAMPLE = "own_strategy:Strategy"

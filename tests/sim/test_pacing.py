@@ -5,6 +5,7 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
+from lab.sim.paced_swarms import swarm
 from p2ptrain.coordination.pair_exchange import Swap
 from p2ptrain.display import claims
 from p2ptrain.protocol.effects import Combine, Publish, Send, Train
@@ -16,7 +17,6 @@ from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
 from p2ptrain.strategies.gossip.averaging import MIX, Staleness
 from tests.helpers import RELEASED_STRATEGIES
-from tests.sim.paced_swarms import swarm
 
 averaging = pytest.mark.parametrize("strategy", ["gossip", "federated", "allreduce", "parameter_server"])
 

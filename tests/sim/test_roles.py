@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from lab.sim.role_swarms import pace, with_roles, without_roles
 from p2ptrain.node.roles import DISPENSING, RETRY_FIRST_S, WAITING, Circumstances
 from p2ptrain.protocol.effects import Sign
 from p2ptrain.protocol.inputs import Paused
 from tests.helpers import first_of
-from tests.sim.role_swarms import pace, with_roles, without_roles
 
 
 @pytest.mark.parametrize("strategy", first_of(WAITING, 1))

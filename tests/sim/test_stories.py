@@ -2,8 +2,8 @@
 
 import pytest
 
+from lab.own_files import own_cache  # noqa: F401
 from tests.helpers import first_of
-from tests.own_files import own_cache  # noqa: F401
 from tests.sim.stories import Story, score, tell
 
 all_three = pytest.mark.parametrize("strategy", ["gossip", "federated", "diloco"])

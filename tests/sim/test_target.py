@@ -4,12 +4,12 @@ from statistics import fmean
 
 import pytest
 
+from lab.sim.target_runs import STORM, TARGET, Race
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
-from tests.sim.target_runs import STORM, TARGET, Race
 
 SEEDS = range(10)
 

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from benchmarks.days.quick import QuickRun
-from benchmarks.days.run import Settings
+from lab.days.quick import QuickRun
+from lab.days.run import Settings
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco.messages import SpotVerdict, SpotVerdicts
 from tests.helpers import first_of

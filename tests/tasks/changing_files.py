@@ -14,12 +14,12 @@ import torch
 from PIL import Image, ImageEnhance, ImageOps
 from PIL.PngImagePlugin import PngInfo
 
+from lab.tasks.language_models import CHATML, save_model, talk
 from p2ptrain.data import vocabulary
 from p2ptrain.tasks import text
 from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.tasks.table.config import schema_of
-from tests.tasks.language_models import CHATML, save_model, talk
 
 LABELS = "red", "green", "blue", "grey"
 NUMBER = re.compile(r"#(\d+)#")

@@ -4,11 +4,11 @@ import shutil
 
 import pytest
 
-from benchmarks.training import llama_cpp
+from lab.own_files import story
+from lab.tasks import llama_cpp
+from lab.tasks.language_models import configured, disturbed
 from p2ptrain.data import vocabulary
 from p2ptrain.tasks import text
-from tests.own_files import story
-from tests.tasks.language_models import configured, disturbed
 
 
 def compare(tmp_path, forms, content="", **settings):

@@ -8,6 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lab.own_files import customers, other_customers, own_cache, story, write_pictures, write_table
 from p2ptrain.data.additions import PREFIX, Additions, NewClassesError, read_request
 from p2ptrain.data.table_schema import ColumnSpec
 from p2ptrain.models.carry_over import carry_over
@@ -20,7 +21,6 @@ from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import activity
 from p2ptrain.trainer.data import folders
-from tests.own_files import customers, other_customers, own_cache, story, write_pictures, write_table
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 

@@ -10,6 +10,10 @@ import gguf
 import pytest
 import torch
 
+from lab.own_files import own_cache, story, write_story  # noqa: F401
+from lab.tasks import bases
+from lab.tasks.bases import FAMILIES, save_base, write_chats, write_georgian
+from lab.tasks.language_models import CHATML, MODELS, configured, disturbed, save_model, talk
 from p2ptrain.data import base_model, licence, marks, vocabulary
 from p2ptrain.data.tokens import extension
 from p2ptrain.models import base_check, pretrained, scoring
@@ -19,10 +23,6 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
 from p2ptrain.trainer import room, sampling
 from p2ptrain.trainer.libraries import require
-from tests.own_files import own_cache, story, write_story  # noqa: F401
-from tests.tasks import bases
-from tests.tasks.bases import FAMILIES, save_base, write_chats, write_georgian
-from tests.tasks.language_models import CHATML, MODELS, configured, disturbed, save_model, talk
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 import torch
 
+from lab.own_files import own_cache, write_table  # noqa: F401
 from p2ptrain.display import scorecard
 from p2ptrain.protocol.scorecard import Scorecard
 from p2ptrain.tasks.table import task as table_task
@@ -14,7 +15,6 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import build
 from p2ptrain.trainer.scoring import Answers
 from p2ptrain.trainer.task import Predicted
-from tests.own_files import own_cache, write_table  # noqa: F401
 
 
 def use(tmp_path, name, heading, rows):

@@ -7,6 +7,17 @@ import pytest
 import safetensors.torch
 import torch
 
+from lab.own_files import write_story
+from lab.tasks.language_models import (
+    CHATML,
+    MODELS,
+    configured,
+    disturbed,
+    facts,
+    save_model,
+    talks,
+    write_records,
+)
 from p2ptrain.data.tokens import examples
 from p2ptrain.models import packing
 from p2ptrain.models.chats import adapters, comparing, rehearsal, replies
@@ -24,17 +35,6 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.evaluate import ANSWERS
-from tests.own_files import write_story
-from tests.tasks.language_models import (
-    CHATML,
-    MODELS,
-    configured,
-    disturbed,
-    facts,
-    save_model,
-    talks,
-    write_records,
-)
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

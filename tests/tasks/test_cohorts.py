@@ -11,6 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lab.own_files import own_cache, write_resnet  # noqa: F401
 from p2ptrain.data.sources.ledger import Ledger
 from p2ptrain.tasks.pictures import cohorts, index
 from p2ptrain.tasks.pictures import task as pictures_task
@@ -19,7 +20,6 @@ from p2ptrain.trainer import activity, swarm_files
 from p2ptrain.trainer.data import folders
 from tests.cli.computers import succeeds
 from tests.daemon.conftest import home, homes  # noqa: F401
-from tests.own_files import own_cache, write_resnet  # noqa: F401
 from tests.tasks.changing_files import scene
 
 CHANGES = st.dictionaries(st.integers(0, 40), st.sampled_from([None, 0, 0, 1, 2]), max_size=25)

@@ -6,6 +6,9 @@ from msgspec.structs import replace
 from tokenizers import Tokenizer
 from torch.nn.functional import cross_entropy
 
+from lab.own_files import own_cache, story, write_story  # noqa: F401
+from lab.tasks.bases import georgian
+from lab.tasks.language_models import configured, disturbed, save_model, tokenizer
 from p2ptrain.data import vocabulary
 from p2ptrain.data.storage.hub import SHORT_NAMES
 from p2ptrain.data.tokens import extension
@@ -21,10 +24,7 @@ from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.tasks import text
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.task import settings_of
-from tests.own_files import own_cache, story, write_story  # noqa: F401
-from tests.tasks.bases import georgian
 from tests.tasks.gguf_checks import compare
-from tests.tasks.language_models import configured, disturbed, save_model, tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

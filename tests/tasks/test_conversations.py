@@ -9,6 +9,18 @@ import huggingface_hub
 import pytest
 import torch
 
+from lab.own_files import own_cache, story, write_story  # noqa: F401
+from lab.tasks.language_models import (
+    CHATML,
+    GEMMA3,
+    QWEN35,
+    configured,
+    save_model,
+    talk,
+    talks,
+    write_records,
+)
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.data import vocabulary
 from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.models import packing
@@ -20,18 +32,6 @@ from p2ptrain.trainer import result, sampling
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
-from tests.own_files import own_cache, story, write_story  # noqa: F401
-from tests.tasks.language_models import (
-    CHATML,
-    GEMMA3,
-    QWEN35,
-    configured,
-    save_model,
-    talk,
-    talks,
-    write_records,
-)
-from tests.trainer.helpers import InspectedEngine
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

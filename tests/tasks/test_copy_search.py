@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from lab.tasks.exact_copies import EDITS, exact, thumbnails
 from p2ptrain.tasks.pictures import bursts, likeness
 from p2ptrain.tasks.pictures.cells import Cells
-from tests.tasks.exact_copies import EDITS, exact, thumbnails
 
 
 def pictures(count, seed):

@@ -16,6 +16,8 @@ from random import Random
 import pytest
 import yaml
 
+from lab.own_files import own_cache, records, story, write_parquet  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
 from p2ptrain.data import reader
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.data.sources import hub_files, layout, limits
@@ -23,8 +25,6 @@ from p2ptrain.data.storage.index import load_index
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
 from p2ptrain.trainer.libraries import require
-from tests.own_files import own_cache, records, story, write_parquet  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.tasks.crawls import Language
 from tests.tasks.hub_swarms import (
     found,

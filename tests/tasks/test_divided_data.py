@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import schedules
-from benchmarks.days.learning import TASK, LearningRun
+from lab.days import schedules
+from lab.days.learning import TASK, LearningRun
+from lab.own_files import own_cache, records, write_parquet  # noqa: F401
 from p2ptrain.data.batches.selection import StreamSelection
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.own_files import own_cache, records, write_parquet  # noqa: F401
 from tests.tasks.sharing import (
     share,
     small_shards,  # noqa: F401

@@ -4,13 +4,13 @@ import math
 
 import pytest
 
+from lab.own_files import own_cache, write_story  # noqa: F401
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.solo_curve import SoloCurve
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache, write_story  # noqa: F401
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ from random import Random
 import pytest
 from PIL import Image
 
+from lab.own_files import own_cache, story  # noqa: F401
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.operations.data.files import resolve_data_path
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.pictures.index import find
-from tests.own_files import own_cache, story  # noqa: F401
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems have only Unicode names")
 

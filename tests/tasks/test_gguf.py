@@ -3,20 +3,12 @@
 import pytest
 import torch
 
+from lab.own_files import own_cache, story, write_story  # noqa: F401
+from lab.tasks.language_models import CHATML, MODELS, configured, disturbed, save_model, talks, write_records
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
 from p2ptrain.trainer.libraries import require
-from tests.own_files import own_cache, story, write_story  # noqa: F401
 from tests.tasks.gguf_checks import compare
-from tests.tasks.language_models import (
-    CHATML,
-    MODELS,
-    configured,
-    disturbed,
-    save_model,
-    talks,
-    write_records,
-)
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 from PIL import Image
 
+from lab.own_files import own_cache, write_table  # noqa: F401
 from p2ptrain.data.sources.ledger import Ledger
 from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.protocol.caveats import kinds_of, sentences_of
@@ -24,7 +25,6 @@ from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import BatchLoader
 from p2ptrain.trainer.weights.evaluate import mean_and_error
-from tests.own_files import own_cache, write_table  # noqa: F401
 from tests.tasks.changing_files import scene
 
 

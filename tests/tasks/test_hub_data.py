@@ -10,6 +10,9 @@ import pyarrow
 import pytest
 from pyarrow import parquet
 
+from lab.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
+from lab.stand_in_hub import etag, running_hub  # noqa: F401
+from lab.tasks.language_models import CHATML, save_model, talk, talks, tokenizer, write_records
 from p2ptrain.data.base_model import _snapshot
 from p2ptrain.data.reader import survey
 from p2ptrain.data.records.collection import Reader
@@ -24,14 +27,11 @@ from p2ptrain.tasks import text
 from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
-from tests.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
-from tests.stand_in_hub import etag, running_hub  # noqa: F401
 from tests.tasks.crawls import Language
 from tests.tasks.hub_swarms import (
     found,
     small_shards,  # noqa: F401
 )
-from tests.tasks.language_models import CHATML, save_model, talk, talks, tokenizer, write_records
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from threading import Thread
 import huggingface_hub
 import pytest
 
+from lab.own_files import own_cache, records, write_parquet  # noqa: F401
+from lab.stand_in_hub import Handler, running_hub  # noqa: F401
 from p2ptrain.data.batches.ahead import ReadAhead
 from p2ptrain.data.batches.order import ShardOrder
 from p2ptrain.data.batches.repeats import Repeats
@@ -19,8 +21,6 @@ from p2ptrain.data.sources import hub_files
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
 from p2ptrain.trainer import activity
-from tests.own_files import own_cache, records, write_parquet  # noqa: F401
-from tests.stand_in_hub import Handler, running_hub  # noqa: F401
 from tests.tasks.hub_swarms import (
     found,
     small_shards,  # noqa: F401

@@ -5,20 +5,20 @@ import pytest
 from msgspec.structs import replace
 from pyarrow import parquet
 
+from lab.own_files import own_cache  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
+from lab.tasks.language_models import talk
 from p2ptrain.data.records.collection import Reader
 from p2ptrain.data.records.hub_text import HubRecords
 from p2ptrain.data.sources import hub_files, layout
 from p2ptrain.data.storage import hub as data_sets
 from p2ptrain.data.storage.index import HubRange, load_index
 from p2ptrain.protocol.errors import ConfigError
-from tests.own_files import own_cache  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.tasks.crawls import Language, folder_of
 from tests.tasks.hub_swarms import (
     found,
     small_shards,  # noqa: F401
 )
-from tests.tasks.language_models import talk
 
 PAGE = "https://huggingface.co/datasets/us/set"
 

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data.sources import splits
 from p2ptrain.data.sources.cells import normalise_cell, parse_number
 from p2ptrain.data.sources.prices import amount
@@ -19,7 +20,6 @@ from p2ptrain.tasks.table.columns import ParsedColumn
 from p2ptrain.tasks.table.reading import RawColumn
 from p2ptrain.tasks.table.task import task
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache  # noqa: F401
 
 CELLS = [
     "",

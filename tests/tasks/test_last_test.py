@@ -5,6 +5,7 @@ import os
 import pytest
 from msgspec.structs import replace
 
+from lab.own_files import own_cache, write_pictures, write_story, write_table  # noqa: F401
 from p2ptrain.protocol.effects import Evaluate, Split
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks.pictures import answering
@@ -14,7 +15,6 @@ from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.own_files import own_cache, write_pictures, write_story, write_table  # noqa: F401
 
 SETTINGS = {"text": {"size": "140k"}, "table": {"target": "churned"}, "pictures": {"size": 16}, "digits": {}}
 

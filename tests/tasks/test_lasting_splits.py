@@ -8,7 +8,9 @@ import pytest
 import torch
 from PIL import Image
 
-from benchmarks.training import details
+from lab.own_files import own_cache, write_table  # noqa: F401
+from lab.tasks import details
+from lab.tasks.language_models import CHATML, save_model, talk, write_records
 from p2ptrain.data import reader, vocabulary
 from p2ptrain.data.personal import replacing, rules
 from p2ptrain.data.sources.splits import SPLITS
@@ -17,8 +19,6 @@ from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache, write_table  # noqa: F401
-from tests.tasks.language_models import CHATML, save_model, talk, write_records
 
 
 @pytest.fixture(params=[True, False], ids=["with a ledger", "as a first reading"])

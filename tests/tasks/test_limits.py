@@ -9,6 +9,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from lab.tasks import oversized
+from lab.tasks.oversized import CASES, ods_row
 from p2ptrain.data.records import json_files, record_files
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.data.sources import limits, parquet, rows, xls
@@ -17,8 +19,6 @@ from p2ptrain.data.sources.rows import Dialect
 from p2ptrain.home.config import parse, read_config
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.table.reading import read_table
-from tests.tasks import oversized
-from tests.tasks.oversized import CASES, ods_row
 
 SMALL = {
     "CELLS_MAX": 20_000,

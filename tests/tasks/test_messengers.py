@@ -11,12 +11,12 @@ from random import Random
 
 import pytest
 
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data.personal.rules import Rules
 from p2ptrain.data.personal.senders import pseudonym
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.data.records.kinds import END, from_bytes
 from p2ptrain.data.records.messengers import STRETCH_CHARS
-from tests.own_files import own_cache  # noqa: F401
 
 WORDS = "утром вечером поезд опоздал снова купил яблок дождь кончился жду у входа".split()  # noqa: SIM905
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from benchmarks.training.sizes import CIFAR, imagenet, step
+from lab.trainer.sizes import CIFAR, imagenet, step
 from p2ptrain.models import images as models
 from p2ptrain.models.gpt import Gpt, drawn
 from p2ptrain.protocol.errors import ConfigError, ManifestError

@@ -6,17 +6,17 @@ import shutil
 import pytest
 import torch
 
+from lab.own_files import own_cache, write_story  # noqa: F401
+from lab.tasks import bases
+from lab.tasks.language_models import configured, save_model, talk, write_records
+from lab.tasks.ollama import serving
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.data import vocabulary
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import Setup
-from tests.own_files import own_cache, write_story  # noqa: F401
-from tests.tasks import bases
-from tests.tasks.language_models import configured, save_model, talk, write_records
-from tests.tasks.ollama import serving
 from tests.tasks.own_models import exported
-from tests.trainer.helpers import InspectedEngine
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

@@ -10,6 +10,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as some
 
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import customers, own_cache, story, write_pictures, write_story, write_table  # noqa: F401
 from p2ptrain.data import base_model
 from p2ptrain.data.base_config import config_of
 from p2ptrain.data.records.collection import Reader, collect
@@ -25,8 +27,6 @@ from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import customers, own_cache, story, write_pictures, write_story, write_table  # noqa: F401
 from tests.tasks.spellings import american, german
 
 

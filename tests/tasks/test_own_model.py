@@ -8,15 +8,15 @@ import unicodedata
 import pytest
 import torch
 
-from benchmarks.training import llama_cpp
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import own_cache, records, story, write_story, write_table  # noqa: F401
+from lab.tasks import llama_cpp
+from lab.tasks.language_models import configured, disturbed, save_model, talks, write_records
 from p2ptrain.data import vocabulary
 from p2ptrain.models import scoring
 from p2ptrain.models import start as models_start
 from p2ptrain.tasks import text
 from p2ptrain.trainer.libraries import require
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import own_cache, records, story, write_story, write_table  # noqa: F401
-from tests.tasks.language_models import configured, disturbed, save_model, talks, write_records
 from tests.tasks.own_models import exported
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other

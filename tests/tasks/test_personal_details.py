@@ -12,7 +12,9 @@ from pydoc_data.topics import topics
 import pytest
 from stdnum import ean, luhn
 
-from benchmarks.training import details as benchmark
+from lab.daemon.helpers import ROOT
+from lab.own_files import orders, own_cache, people, write_table  # noqa: F401
+from lab.tasks import details as benchmark
 from p2ptrain.data.personal import accounts
 from p2ptrain.data.personal.replacing import REACH_CHARS, Replacer
 from p2ptrain.data.personal.rules import Rules
@@ -20,8 +22,6 @@ from p2ptrain.data.records.kinds import Completion, Conversation, with_texts
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.tasks.table.identifying import identifies
 from p2ptrain.trainer.data import folders
-from tests.daemon.helpers import ROOT
-from tests.own_files import orders, own_cache, people, write_table  # noqa: F401
 
 SHARED = ROOT.parent / "shared" / "data"
 

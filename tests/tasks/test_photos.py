@@ -12,6 +12,7 @@ import safetensors.torch
 import torch
 from PIL import Image
 
+from lab.own_files import own_cache, write_pictures  # noqa: F401
 from p2ptrain.data.loaders import images, phones
 from p2ptrain.data.sources import limits
 from p2ptrain.migrations.exports import edition_of_pictures
@@ -29,7 +30,6 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import build
-from tests.own_files import own_cache, write_pictures  # noqa: F401
 
 HEIC = Path(__file__).with_name("sideways.heic")
 """What `write_photo` writes in the other formats."""

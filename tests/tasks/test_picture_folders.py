@@ -6,14 +6,14 @@ from random import Random
 import pytest
 from PIL import Image
 
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data.loaders import images
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.pictures import index, reading
 from p2ptrain.tasks.pictures.index import find
 from p2ptrain.tasks.pictures.reading import ImageFolder
 from p2ptrain.trainer import activity
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import own_cache  # noqa: F401
 
 
 def write(root, layout):

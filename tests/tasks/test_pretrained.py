@@ -6,6 +6,8 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from lab.own_files import own_cache, tokenizer_of_story, write_story  # noqa: F401
+from lab.trainer.helpers import InspectedEngine, weights
 from p2ptrain.data.records.plain import END_TOKEN
 from p2ptrain.models import pretrained
 from p2ptrain.protocol.effects import Evaluate, Publish, Train
@@ -17,8 +19,6 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
-from tests.own_files import own_cache, tokenizer_of_story, write_story  # noqa: F401
-from tests.trainer.helpers import InspectedEngine, weights
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

@@ -10,6 +10,7 @@ import pytest
 from babel.dates import format_date
 from babel.numbers import format_currency, get_territory_currencies
 
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data.sources import locales
 from p2ptrain.data.sources.cells import EPOCH, Spelling
 from p2ptrain.data.table_schema import ColumnSpec
@@ -18,7 +19,6 @@ from p2ptrain.tasks.table.columns import ParsedColumn
 from p2ptrain.tasks.table.config import schema_of
 from p2ptrain.tasks.table.examples import own_rows
 from p2ptrain.tasks.table.reading import RawColumn
-from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.table_files import configured, write
 
 AMOUNTS = [*Random(0).sample(range(100, 10**7), 30), -500]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data import reader
 from p2ptrain.data.personal.rules import Rules
 from p2ptrain.data.shards import holding
@@ -19,7 +20,6 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders, mix
-from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.crawls import ALPHABETS, Language, divided, folder_of, leaked, runs
 
 SEEDS = range(6)

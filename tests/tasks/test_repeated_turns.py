@@ -2,12 +2,12 @@
 
 import pytest
 
+from lab.own_files import own_cache  # noqa: F401
+from lab.tasks.language_models import CHATML, configured, save_model, talk, tokenizer, write_records
 from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.data.tokens import turns
 from p2ptrain.tasks import text
-from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.crawls import ALPHABETS, Language
-from tests.tasks.language_models import CHATML, configured, save_model, talk, tokenizer, write_records
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

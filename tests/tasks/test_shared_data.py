@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as some
 from PIL import Image
 
+from lab.own_files import customers, own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
 from p2ptrain.data.batches.order import ShardOrder
 from p2ptrain.data.batches.stream import AHEAD, ShardStream
 from p2ptrain.data.shards import dealing as shared_data
@@ -30,14 +31,6 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
-from tests.own_files import (  # noqa: F401
-    customers,
-    own_cache,
-    records,
-    write_parquet,
-    write_pictures,
-    write_table,
-)
 from tests.tasks.sharing import (
     share,
     small_shards,  # noqa: F401

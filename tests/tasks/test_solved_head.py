@@ -6,6 +6,7 @@ import pytest
 import safetensors.torch
 import torch
 
+from lab.own_files import own_cache, write_pictures, write_resnet  # noqa: F401
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
@@ -21,7 +22,6 @@ from p2ptrain.trainer.file_tasks import with_traits
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.own_files import own_cache, write_pictures, write_resnet  # noqa: F401
 
 CLASSES, FEATURES = 5, 24
 

@@ -7,6 +7,9 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from lab.own_files import own_cache, records, story, write_parquet, write_story  # noqa: F401
+from lab.stand_in_hub import running_hub  # noqa: F401
+from lab.tasks.language_models import configured, talk, talks, write_records
 from p2ptrain.cli.common.data_flags import mixed
 from p2ptrain.data import vocabulary
 from p2ptrain.data.batches.mixture import MixedOrder
@@ -19,10 +22,7 @@ from p2ptrain.operations.data.files import resolve_data_path
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data import mix as data_mix
-from tests.own_files import own_cache, records, story, write_parquet, write_story  # noqa: F401
-from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.tasks.hub_swarms import small_shards  # noqa: F401
-from tests.tasks.language_models import configured, talk, talks, write_records
 
 TINY = {"size": "140k", "context": 32, "data": "shared"}
 

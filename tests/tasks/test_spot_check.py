@@ -7,6 +7,8 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from lab.own_files import own_cache  # noqa: F401
+from lab.trainer.helpers import InspectedEngine, weights
 from p2ptrain.data.batches.datasets import ShardedData
 from p2ptrain.data.storage import supply
 from p2ptrain.membership.credit.passing import EXPECTED
@@ -21,13 +23,11 @@ from p2ptrain.trainer.diloco.pieces import MemoryPieces
 from p2ptrain.trainer.diloco.weights import SharedWeights
 from p2ptrain.trainer.process import shard_link
 from p2ptrain.trainer.process.messages import Setup
-from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.sharing import (
     share,
     small_shards,  # noqa: F401
 )
 from tests.trainer.fake_gpu import Gpu, plugged_in
-from tests.trainer.helpers import InspectedEngine, weights
 
 ALL = (0, WHOLE)
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data.sources.cells import parse_hour
 from p2ptrain.tasks.table import scaling
 from p2ptrain.tasks.table import task as table_task
@@ -15,7 +16,6 @@ from p2ptrain.tasks.table.config import schema_of
 from p2ptrain.tasks.table.examples import own_rows
 from p2ptrain.tasks.table.inputs import encode_rows
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.table_files import configured, write
 
 

@@ -13,6 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pyarrow import parquet
 
+from lab.daemon.helpers import p2ptrain
+from lab.own_files import customers, own_cache, write_table  # noqa: F401
 from p2ptrain.data.sources.rows import Dialect
 from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.protocol.errors import ConfigError
@@ -20,8 +22,6 @@ from p2ptrain.tasks.table import predictions
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.tasks.table.reading import read_table
 from p2ptrain.trainer.data import folders
-from tests.daemon.helpers import p2ptrain
-from tests.own_files import customers, own_cache, write_table  # noqa: F401
 from tests.tasks.spellings import american, german
 from tests.tasks.table_files import configured, write
 

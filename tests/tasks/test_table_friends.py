@@ -7,13 +7,13 @@ import pytest
 import torch
 from safetensors.torch import load, save
 
+from lab.own_files import own_cache, write_table  # noqa: F401
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import setup_of
 from p2ptrain.tasks.table import newest, own_model, summary
 from p2ptrain.tasks.table.task import task
 from p2ptrain.trainer import at_home, result, scoring, swarm_files
 from p2ptrain.trainer.data import folders, loader
-from tests.own_files import own_cache, write_table  # noqa: F401
 from tests.tasks.table_files import KINDS, kinds_of_rows
 
 

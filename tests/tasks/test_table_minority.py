@@ -4,13 +4,13 @@ from random import Random
 
 import pytest
 
+from lab.own_files import own_cache, write_table
 from p2ptrain.protocol.effects import Evaluate, Publish, Split
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner
 from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache, write_table
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 

@@ -9,6 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lab.own_files import own_cache, records, story, write_story  # noqa: F401
+from lab.tasks.language_models import FAMILIES, configured, talk, talks, tokenizer, write_records
 from p2ptrain.data.records import json_files
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.data.records.formats import Format
@@ -20,8 +22,6 @@ from p2ptrain.data.tokens import documents
 from p2ptrain.data.tokens.encoder import TextEncoder
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
-from tests.own_files import own_cache, records, story, write_story  # noqa: F401
-from tests.tasks.language_models import FAMILIES, configured, talk, talks, tokenizer, write_records
 
 SYSTEM = {"role": "system", "content": "s"}
 CALL = {"type": "function", "function": {"name": "f", "arguments": {"n": 1}}}

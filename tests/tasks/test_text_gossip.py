@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.own_files import own_cache
 from p2ptrain.models.gpt import SCALE
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.manifest import AUTO, Manifest
@@ -14,7 +15,6 @@ from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.strategies.gossip import slow_line
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 

@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 import torch
 
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data.sources import ledger
 from p2ptrain.protocol.scorecard import TOO_GOOD
 from p2ptrain.tasks.pictures import index
 from p2ptrain.trainer import data_record, swarm_files
 from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.changing_files import Chats, Documents, Pictures, Table, Text
 
 KINDS = pytest.mark.parametrize("kind", [Table, Pictures, Text, Documents, Chats])

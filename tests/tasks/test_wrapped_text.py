@@ -9,9 +9,9 @@ from random import Random
 import pytest
 from warcio.warcwriter import WARCWriter
 
+from lab.own_files import own_cache  # noqa: F401
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.protocol.errors import ConfigError
-from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.crawls import Language, folder_of, read
 
 SAY = Language(0)

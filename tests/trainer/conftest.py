@@ -14,11 +14,11 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset, TensorDataset
 
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.trainer.helpers import InspectedEngine
 from tests.trainer.tiny_gpt import gpt  # noqa: F401
 
 

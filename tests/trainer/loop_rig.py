@@ -5,12 +5,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.trainer.loop.user_loop import UserLoop, UserLoopTrainer, parts_of_loop
 from p2ptrain.trainer.loop.vector import ScriptVector
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.trainer.helpers import InspectedEngine
 
 
 def net_of(seed: int = 0, width: int = 8) -> nn.Sequential:

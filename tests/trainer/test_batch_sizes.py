@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from lab.trainer.helpers import weights
 from p2ptrain.protocol.effects import Checkpoint, Train
 from p2ptrain.trainer.data.loader import BatchOrder
 from p2ptrain.trainer.recipe import Recipe
@@ -12,7 +13,6 @@ from p2ptrain.trainer.training.learning_rate import schedule_factor, take_inner_
 from p2ptrain.trainer.training.muon import Muon
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.fake_gpu import Gpu, plugged_in
-from tests.trainer.helpers import weights
 
 NO_DROPOUT = {"dropout": 0.0}
 

@@ -5,6 +5,7 @@ import math
 import pytest
 import torch
 
+from lab.trainer.helpers import weights
 from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed, Saved
@@ -17,7 +18,6 @@ from p2ptrain.trainer.weights.checkpoint import (
     FolderCheckpoints,
     MemoryCheckpoints,
 )
-from tests.trainer.helpers import weights
 
 A = Slot(Ref("a"))
 

@@ -5,10 +5,10 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from lab.trainer.helpers import error_bound
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights.codecs import CHUNK, CODECS, find, size
-from tests.trainer.helpers import error_bound
 
 LIMITS = {"f32": 3.4e38, "bf16": 3.38e38, "int8": 1.6e38, "topk": 3.4e38, "topk3": 3.4e38, "topk10": 3.4e38}
 SPARSE = [name for name, codec in CODECS.items() if not codec.whole]

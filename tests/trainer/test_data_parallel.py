@@ -10,6 +10,8 @@ import psutil
 import pytest
 import torch
 
+from lab.daemon.helpers import until
+from lab.trainer.helpers import InspectedEngine, start_module
 from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, OptimizerState, Publish, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
@@ -19,8 +21,6 @@ from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.training import data_parallel
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.daemon.helpers import until
-from tests.trainer.helpers import InspectedEngine, start_module
 
 TOGETHER = "cpu,cpu"
 NO_DROPOUT = {"dropout": 0.0}

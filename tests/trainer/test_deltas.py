@@ -4,14 +4,14 @@ import msgspec
 import pytest
 import torch
 
-from benchmarks.training.codec_accuracy import Plan, train
+from lab.trainer.codec_accuracy import Plan, train
+from lab.trainer.helpers import weights
 from p2ptrain.protocol.effects import Adopt, Combine, Drop, Evaluate, Publish, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import FolderBlobs
-from tests.trainer.helpers import weights
 
 DECAY = 0.95
 SUM, RESIDUAL, MOVE = Slot(Ref("sum")), Slot(Ref("residual")), Slot(Ref("move"))

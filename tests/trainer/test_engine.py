@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from lab.trainer.helpers import weights
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -25,7 +26,6 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Adopted, Combined, LearnFailed, Published, Saved
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot, chunk_digest, hash_blob
 from p2ptrain.trainer.weights.blobs import FolderBlobs, MemoryBlobs
-from tests.trainer.helpers import weights
 from tests.trainer.loop_rig import LoopRig
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))

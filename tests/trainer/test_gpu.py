@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import Evaluate, Publish, Train
@@ -22,7 +23,6 @@ from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.codecs import CODECS
 from tests.helpers import first_of
 from tests.trainer.fake_gpu import Gpu, Stream, plugged_in
-from tests.trainer.helpers import InspectedEngine
 
 NO_DROPOUT = {"dropout": 0.0}
 LARGE = {"batch_size": 1024}

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from lab.trainer.helpers import weights
 from p2ptrain.protocol.effects import Checkpoint, Train
 from p2ptrain.trainer import activity
 from p2ptrain.trainer.libraries import require
@@ -14,7 +15,6 @@ from p2ptrain.trainer.training.precision import ComputeMode
 from p2ptrain.trainer.training.self_test import FaultyGpuError
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.fake_gpu import Gpu, plugged_in
-from tests.trainer.helpers import weights
 from tests.trainer.tiny_gpt import cosine
 
 PAIRS = {"batch_size": 2}

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.protocol.effects import (
     Adopt,
     Checkpoint,
@@ -28,7 +29,6 @@ from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.vector import Vector
-from tests.trainer.helpers import InspectedEngine
 from tests.trainer.loop_rig import LoopRig, net_of
 
 

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 import torch
 
+from lab.trainer.helpers import weights
 from p2ptrain.protocol.effects import Evaluate, Train
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
-from tests.trainer.helpers import weights
 
 FULL = [
     torch.OutOfMemoryError("CUDA out of memory"),

@@ -10,6 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import nn, optim
 
+from lab.trainer.helpers import InspectedEngine, plain_loop, step_optimizer, weights
 from p2ptrain.protocol.effects import Checkpoint, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer import recipe as recipes
@@ -21,7 +22,6 @@ from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.trainer.conftest import data, normed
-from tests.trainer.helpers import InspectedEngine, plain_loop, step_optimizer, weights
 
 
 @dataclass(frozen=True, kw_only=True)

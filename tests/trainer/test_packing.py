@@ -8,6 +8,7 @@ import torch
 from safetensors.torch import load
 from torch import nn
 
+from lab.trainer.helpers import error_bound
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.types import BlobId, Ref
@@ -15,7 +16,6 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import BlobMissingError
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.vector import Vector
-from tests.trainer.helpers import error_bound
 
 WHOLE = [name for name, codec in CODECS.items() if codec.whole]
 BASE = BlobId(Ref("5" * 64))

@@ -7,6 +7,7 @@ import torch
 from safetensors.torch import load
 from torch import nn
 
+from lab.trainer.helpers import error_bound, weights
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, Publish, Train
 from p2ptrain.protocol.errors import WeightsError
@@ -16,7 +17,6 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as pieces
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.vector import Vector
-from tests.trainer.helpers import error_bound, weights
 
 A = Slot(Ref("a"))
 BASE = BlobId(Ref("5" * 64))

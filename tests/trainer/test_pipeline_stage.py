@@ -6,6 +6,7 @@ import msgspec
 import pytest
 import torch
 
+from lab.trainer.helpers import InspectedEngine, weights
 from p2ptrain.protocol.effects import Halt, Stage
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed, Staged
@@ -18,7 +19,6 @@ from p2ptrain.trainer.training.pipeline_stage import BackwardFrame, ForwardFrame
 from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.helpers import peer
-from tests.trainer.helpers import InspectedEngine, weights
 
 
 def engine(number: int = 0, **config: object) -> InspectedEngine:

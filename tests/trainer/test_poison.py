@@ -3,13 +3,13 @@
 import pytest
 import torch
 
+from lab.trainer.helpers import InspectedEngine, weights
 from p2ptrain.protocol.effects import Combine, Publish, Train
 from p2ptrain.protocol.inputs import Published
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.torch_learner import TorchLearner, setup_of
-from tests.trainer.helpers import InspectedEngine, weights
 
 
 @pytest.mark.byzantine

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from lab.trainer.helpers import fake_compile, weights
 from p2ptrain.protocol.effects import Evaluate, Train
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN
@@ -16,7 +17,6 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import autotune
 from p2ptrain.trainer.training.precision import ComputeMode, compute_mode, has_conv2d
-from tests.trainer.helpers import fake_compile, weights
 
 CPU = torch.device("cpu")
 

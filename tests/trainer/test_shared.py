@@ -8,6 +8,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from lab.trainer.helpers import normal
 from p2ptrain.protocol import effects, shared_effects
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import WeightsError
@@ -19,7 +20,6 @@ from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.trainer.diloco import means, rule
 from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.diloco.pieces import FolderPieces, sweep
-from tests.trainer.helpers import normal
 
 ALL = (0, WHOLE)
 

@@ -6,6 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from lab.trainer.helpers import weights
 from p2ptrain.protocol.effects import Adopt, Checkpoint, OptimizerState, Train
 from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.process.messages import Setup
@@ -14,7 +15,6 @@ from p2ptrain.trainer.training.halves import halved
 from p2ptrain.trainer.training.lean import LeanWeights
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.fake_gpu import Gpu, plugged_in
-from tests.trainer.helpers import weights
 
 OPTIMIZERS = pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 

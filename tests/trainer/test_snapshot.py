@@ -6,6 +6,7 @@ import tracemalloc
 import numpy as np
 import pytest
 
+from lab.trainer.helpers import normal
 from p2ptrain.daemon.training.kept_weights import INDEX, KeptWeights
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed
@@ -22,7 +23,6 @@ from p2ptrain.trainer.diloco import rule, snapshot
 from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.diloco.pieces import FolderPieces
 from p2ptrain.trainer.diloco.weights import SharedWeights
-from tests.trainer.helpers import normal
 
 
 def fragment(count, scale=1.0):

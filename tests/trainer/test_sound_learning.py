@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.days import sound
+from lab.days import sound
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from lab.trainer.helpers import weights
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.layer_blocks import ranges_of
 from p2ptrain.models.gpt import Llama, LlamaSize
@@ -30,7 +31,6 @@ from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.helpers import peer
 from tests.trainer.fake_gpu import Gpu, plugged_in
-from tests.trainer.helpers import weights
 
 MICRO = 2
 GPT = {"task": "toys:untied"}

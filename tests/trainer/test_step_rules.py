@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
+from lab.trainer.helpers import fake_compile, weights
 from p2ptrain.protocol.effects import (
     Adopt,
     Checkpoint,
@@ -27,7 +28,6 @@ from p2ptrain.trainer.weights import vector
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.helpers import first_of
 from tests.trainer.conftest import TASKS
-from tests.trainer.helpers import fake_compile, weights
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))
 MISSING = BlobId(Ref("0" * 64))

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 import torch
 
+from lab.trainer.helpers import InspectedEngine, plain_loop, step_optimizer, weights
 from p2ptrain.protocol.effects import Adopt, Evaluate, Fresh, Halt, OptimizerState, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Adopted, Trained
 from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.process.messages import Setup
-from tests.trainer.helpers import InspectedEngine, plain_loop, step_optimizer, weights
 
 
 @pytest.mark.parametrize("name", ["toys:plain", "toys:normed", "toys:pairs"])

@@ -9,6 +9,7 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.utils.flop_counter import FlopCounterMode
 
+from lab.trainer.helpers import weights
 from p2ptrain.models.gpt import Llama, LlamaSize
 from p2ptrain.planning import hardware
 from p2ptrain.planning import text as text_plan
@@ -20,7 +21,6 @@ from p2ptrain.tasks import text
 from p2ptrain.trainer import activity, losses
 from p2ptrain.trainer.training import memory, muon, precision, tuner
 from tests.trainer.fake_gpu import Gpu, plugged_in
-from tests.trainer.helpers import weights
 from tests.trainer.tiny_gpt import cosine, tuned
 
 # -- the loss ------------------------------------------------------------------------------------------

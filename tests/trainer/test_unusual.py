@@ -14,6 +14,7 @@ from PIL import Image
 from torch import nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
+from lab.trainer.helpers import plain_loop, weights
 from p2ptrain.protocol.effects import Checkpoint, Combine, Evaluate, Split, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Saved
@@ -27,7 +28,6 @@ from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training.precision import map_tensors
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints, MemoryCheckpoints
 from tests.trainer.conftest import Config
-from tests.trainer.helpers import plain_loop, weights
 
 A = Slot(Ref("a"))
 CPU = torch.device("cpu")

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, mse_loss, one_hot
 from torch.utils.data import TensorDataset
 
+from lab.trainer.helpers import InspectedEngine
 from p2ptrain.protocol.effects import Combine, Evaluate, Guide, Match, Publish, Split, Train
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published
@@ -22,7 +23,6 @@ from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.vertical import CURVATURE, columns_of, goals, held, is_bounded
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.trainer.helpers import InspectedEngine
 
 Answers = Literal["one", "all"]
 PARTS = 3

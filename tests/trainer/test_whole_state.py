@@ -8,6 +8,7 @@ import torch
 from safetensors.torch import save
 from torch import nn
 
+from lab.trainer.helpers import plain_loop
 from p2ptrain.api import load_weights
 from p2ptrain.attached.agreement import final_tensors, read_final
 from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Evaluate, Fresh, Publish, Train
@@ -32,7 +33,6 @@ from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints, MemoryCheckpoints
 from p2ptrain.trainer.weights.vector import Vector, raw_bytes
 from tests.trainer import odd_models
-from tests.trainer.helpers import plain_loop
 from tests.trainer.odd_models import odd_model, outputs
 
 SEEDS = range(40)

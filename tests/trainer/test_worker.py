@@ -10,6 +10,8 @@ from unittest.mock import ANY
 
 import pytest
 
+from lab.daemon.helpers import until
+from lab.trainer.helpers import InspectedEngine, start_module
 from p2ptrain.protocol.effects import Checkpoint, Combine, Drop, Evaluate, Guide, Halt, Publish, Train
 from p2ptrain.protocol.errors import LocalProtocolError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published, Saved, Trained, TrainerReady
@@ -19,8 +21,6 @@ from p2ptrain.trainer.process.duty import SLICE_S, CpuMeter
 from p2ptrain.trainer.process.worker import TICK_S, DutyCycle
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
-from tests.daemon.helpers import until
-from tests.trainer.helpers import InspectedEngine, start_module
 
 TASK = """
 import os

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from lab.trainer.helpers import weights
 from p2ptrain.models.gpt import Llama, LlamaSize
 from p2ptrain.tasks import text
 from p2ptrain.trainer.process.messages import Setup
@@ -14,7 +15,6 @@ from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import tuner
 from p2ptrain.trainer.training.tuner import Tuner
-from tests.trainer.helpers import weights
 
 SIZE = LlamaSize(64, 4, 96, 64, 4e-3, qk_norm=True)
 

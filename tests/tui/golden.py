@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from lab.tui.made import GUEST, HOSTILE, FakeNode, fortnight, frames
 from p2ptrain.control.api import Frame, Manners, Milestone, Progress, RecentSample, RoleView
 from p2ptrain.daemon.reporting.highlights import Tally, summarise
 from p2ptrain.daemon.training.roles import DUTIES
 from p2ptrain.display.milestones import sentence_of
 from p2ptrain.membership.credit.table import CreditRow, CreditTotals, OwnCredit
-from tests.tui.made import GUEST, HOSTILE, FakeNode, fortnight, frames
 from tests.tui.showing import SIZES, opened, press
 
 FOLDER = Path(__file__).parent / "golden"

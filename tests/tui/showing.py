@@ -7,9 +7,9 @@ from typing import Any
 
 from textual.pilot import Pilot
 
+from lab.daemon.helpers import PATIENCE_S
 from p2ptrain.control.api import Frame
 from p2ptrain.tui.app import Top
-from tests.daemon.helpers import PATIENCE_S
 
 SIZES = ((120, 36), (80, 24), (60, 20))
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from textual.events import Paste
 
+from lab.daemon.helpers import MARK, PATIENCE_S
 from p2ptrain.control.api import InviteCommand
 from p2ptrain.tui.app import Top
 from p2ptrain.tui.connection import Node, live
 from tests.daemon.conftest import forked_trainers, homes_in, own_tasks  # noqa: F401
-from tests.daemon.helpers import MARK, PATIENCE_S
 from tests.tui.showing import shows
 
 TERMINAL = {"TERM": "xterm-256color"}

@@ -7,11 +7,11 @@ from random import Random
 import pytest
 from textual import events
 
+from lab.tui.made import frames
 from p2ptrain.tui import layouts
 from p2ptrain.tui.terminal_input import TerminalInput
 from tests.systems import only_linux_has
 from tests.terminal import Terminal
-from tests.tui.made import frames
 from tests.tui.showing import opened, press, shows
 
 XKB = {"ru": "ru", "uk": "ua", "be": "by", "kk": "kz", "sr": "rs", "mk": "mk", "bg": "bg", "mn": "mn"}

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from textual.events import Paste
 from textual.pilot import Pilot
 
+from lab.tui.made import GUEST, HOSTILE, FakeNode, frames
 from p2ptrain.tui.app import Top
 from p2ptrain.tui.connection import Disconnected, play
 from p2ptrain.tui.widgets import SCREEN_NAMES, PeerTable
-from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
 from tests.tui.showing import SIZES, opened, press, seen, shows
 
 RECORDING = "this is a recording"

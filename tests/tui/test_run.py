@@ -5,12 +5,12 @@ from threading import Event
 import pytest
 from msgspec.structs import replace
 
+from lab.tui.made import FakeNode, fortnight
 from p2ptrain.control.api import Invited, Manners
 from p2ptrain.protocol.types import TURN
 from p2ptrain.strategies.diloco.history import status as sentences
 from p2ptrain.tui.app import Top
 from p2ptrain.tui.connection import Disconnected
-from tests.tui.made import FakeNode, fortnight
 from tests.tui.showing import opened, press, seen, shows
 
 SWARM = "a" * 64

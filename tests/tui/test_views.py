@@ -9,6 +9,7 @@ from rich.segment import Segment
 from rich.text import Text
 from textual.color import Color
 
+from lab.tui.made import fortnight, frames
 from p2ptrain.control.api import Event, Frame, PeerTraffic, Point
 from p2ptrain.display.progress import progress_of
 from p2ptrain.tui.connection import EVENTS_MAX, POINTS_MAX, ViewModel
@@ -27,7 +28,6 @@ from p2ptrain.tui.views.peers import (
 )
 from p2ptrain.tui.views.training import ACCURACY, LOSS, lineage, series, trend
 from tests.tui.golden import searching
-from tests.tui.made import fortnight, frames
 
 
 @pytest.fixture(scope="module")

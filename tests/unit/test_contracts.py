@@ -75,11 +75,22 @@ def test_no_files_import_each_other() -> None:
     assert set(TopologicalSorter(imports).static_order()) >= modules
 
 
+def importers(folder: str, of: str) -> list[str]:
+    pattern = re.compile(rf"^\s*(from|import) {of}", re.MULTILINE)
+    files = (REPOSITORY / folder).rglob("*.py")
+    return [
+        file.relative_to(REPOSITORY).as_posix() for file in files if pattern.search(file.read_text("utf-8"))
+    ]
+
+
 def test_nothing_imports_a_test_file() -> None:
     """Shared helpers belong in helper modules."""
-    pattern = re.compile(r"^\s*(from|import) tests\b.*[. ]test_", re.MULTILINE)
-    files = [*REPOSITORY.glob("tests/**/*.py"), *REPOSITORY.glob("benchmarks/**/*.py")]
-    assert [file for file in files if pattern.search(file.read_text("utf-8"))] == []
+    assert importers("tests", r"tests\b.*[. ]test_") == []
+
+
+def test_tests_and_benchmarks_share_only_the_lab() -> None:
+    assert importers("lab", r"(tests|benchmarks)\b") == importers("benchmarks", r"tests\b") == []
+    assert {file.rpartition("/")[0] for file in importers("tests", r"benchmarks\b")} == {"tests/benchmarks"}
 
 
 def source_files() -> list[Path]:

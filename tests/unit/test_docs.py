@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 REFERENCE = DOCS / "reference"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
-BASES = (ROOT, ROOT / "p2ptrain", ROOT / "tests")
+BASES = (ROOT, ROOT / "p2ptrain", ROOT / "tests", ROOT / "lab")
 """A cited path is relative to one of these."""
 
 

@@ -4,9 +4,9 @@ import re
 
 from msgspec.structs import replace
 
+from lab.tui.made import frames
 from p2ptrain.control.api import DeviceView, DiskView, Manners
 from p2ptrain.daemon.reporting.status import format_metrics
-from tests.tui.made import frames
 
 LABEL = r'[a-z_]+="(?:[^"\\\n]|\\\\|\\"|\\n)*"'
 SAMPLE = re.compile(

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from lab.daemon.helpers import ROOT
 from p2ptrain.control.overview import Outcome, SwarmScore
 from p2ptrain.control.run import Account
 from p2ptrain.daemon.reporting.run_status.outcome import INVITED, TRUSTED, VISITOR, Offers, Rank
@@ -16,7 +17,6 @@ from p2ptrain.protocol.caveats import KINDS, kind_of
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.protocol.scorecard import LEARNT, TOO_GOOD, Scorecard
 from p2ptrain.protocol.types import PeerId, peer_text
-from tests.daemon.helpers import ROOT
 
 FOUNDER, FRIEND, *VISITORS = (PeerId(bytes([slot]) * 32) for slot in range(12))
 

@@ -8,7 +8,7 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from functools import partial
 
-from tests.whole.scenario import Result, command, context, run
+from lab.whole.scenario import Result, command, context, run
 
 say = partial(print, flush=True)
 

@@ -8,6 +8,9 @@ from unittest.mock import patch
 import click
 from msgspec.structs import replace
 
+from lab.whole.loop import HERE
+from lab.whole.public_swarm import play
+from lab.whole.worker import _Learner
 from p2ptrain.cli.commands.report.command import report
 from p2ptrain.control.api import Frame
 from p2ptrain.home import snapshots
@@ -16,9 +19,6 @@ from p2ptrain.protocol.inputs import Evaluated, Trained
 from p2ptrain.protocol.manifest import Plan
 from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.sim.toy import BATCH, toy_loss
-from tests.whole.loop import HERE
-from tests.whole.public_swarm import play
-from tests.whole.worker import _Learner
 
 CONTEXT = 1024
 STEP_TOKENS = BATCH * CONTEXT

@@ -11,6 +11,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from lab.whole import public_swarm
+from lab.whole.loop import HERE
+from lab.whole.worker import _Blobs, _Learner
 from p2ptrain.home import result as home_result
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import effects, inputs
@@ -19,10 +22,7 @@ from p2ptrain.protocol.summaries import FOLDER
 from p2ptrain.protocol.types import SOLVED, hash_blob
 from p2ptrain.sim.toy import random_point
 from p2ptrain.trainer import swarm_files
-from tests.whole import public_swarm
 from tests.whole.fortnight import named
-from tests.whole.loop import HERE
-from tests.whole.worker import _Blobs, _Learner
 
 SCHEMA = b"{}"
 OWN_FILES = {"schema": swarm_files.reference_of([SCHEMA])}

@@ -11,6 +11,8 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from lab.whole.computers import Computer
+from lab.whole.public_swarm import PublicSwarm, play
 from p2ptrain.daemon.public.unpaired import ServerOptions, save_unpaired, wait_for_founder
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import ip_version
@@ -19,8 +21,6 @@ from p2ptrain.net.admission.server_pairing import PairingCode
 from p2ptrain.operations import backup
 from p2ptrain.operations.swarms.pairing import name_server, save_server
 from p2ptrain.protocol.types import Seconds
-from tests.whole.computers import Computer
-from tests.whole.public_swarm import PublicSwarm, play
 
 NAME = "swarm.example.org"
 

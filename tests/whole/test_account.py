@@ -8,6 +8,7 @@ from itertools import pairwise
 import click
 import pytest
 
+from lab.whole.public_swarm import play
 from p2ptrain.cli.commands.status import format_status
 from p2ptrain.display import curve, progress, run_status
 from p2ptrain.display import roster as display_roster
@@ -16,7 +17,6 @@ from tests.tui.conftest import parsed_once, utc  # noqa: F401 - fixtures
 from tests.tui.showing import opened, seen
 from tests.whole import fortnight
 from tests.whole.fortnight import STEP_S, STEP_TOKENS
-from tests.whole.public_swarm import play
 
 FAILING = "failing: its GPU computes wrongly"
 

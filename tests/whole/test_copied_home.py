@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from lab.whole.computers import Computer
+from lab.whole.public_swarm import DAY_S
 from p2ptrain.daemon.peers.copies import STAND_BACK_S
 from p2ptrain.sim.history_checks import engine_of
-from tests.whole.computers import Computer
 from tests.whole.mishaps import NamedSwarm, meets, tell, until, warnings
-from tests.whole.public_swarm import DAY_S
 
 IGNORED = "replayed message"
 

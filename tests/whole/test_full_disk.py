@@ -4,9 +4,9 @@ import asyncio
 import errno
 from unittest.mock import patch
 
+from lab.whole.computers import NoSensors
 from p2ptrain.daemon.resources.readings import Readings
 from p2ptrain.system import durable
-from tests.whole.computers import NoSensors
 from tests.whole.mishaps import NamedSwarm, tell, until, warnings
 
 

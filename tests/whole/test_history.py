@@ -3,9 +3,9 @@
 import asyncio
 import shutil
 
+from lab.whole.public_swarm import check
 from p2ptrain.home.journal import replay
 from p2ptrain.sim.history_checks import engine_of
-from tests.whole.public_swarm import check
 
 
 def member(computer):

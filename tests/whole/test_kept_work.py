@@ -6,14 +6,14 @@ from unittest.mock import patch
 
 import click
 
+from lab.whole.loop import HERE
+from lab.whole.public_swarm import play
 from p2ptrain.cli.commands.peers import _rows
 from p2ptrain.cli.commands.status import format_status
 from p2ptrain.display import run_status
 from p2ptrain.net.blobs.pull import Puller
 from p2ptrain.protocol.errors import UnreachableError
 from tests.whole import fortnight
-from tests.whole.loop import HERE
-from tests.whole.public_swarm import play
 
 
 async def status_of(computer):

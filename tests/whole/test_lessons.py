@@ -10,6 +10,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from lab.whole.loop import HERE
+from lab.whole.worker import _Blobs
 from p2ptrain.control.api import PauseCommand
 from p2ptrain.coordination import chat_steps
 from p2ptrain.home import result, summaries
@@ -21,8 +23,6 @@ from p2ptrain.sim.toy import SIZE
 from p2ptrain.trainer import swarm_files
 from tests.whole.friends import OWN_FILES, Friends, inside
 from tests.whole.friends import check as check_friends
-from tests.whole.loop import HERE
-from tests.whole.worker import _Blobs
 
 NAMES = ["ann", "bob", "cem"]
 CHATS = OWN_FILES | {"model": "toy", "lora": 8, "combine": True, "memorise": True}

@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from lab.whole.public_swarm import DAY_S
 from p2ptrain.cli.commands.status import format_status
 from p2ptrain.cli.common import status_in_brief
 from p2ptrain.daemon.peers.invites import Invites
@@ -26,7 +27,6 @@ from p2ptrain.tui.connection import ViewModel
 from p2ptrain.tui.views import computer as top
 from tests.whole import fortnight, mishaps
 from tests.whole.mishaps import NAME, NamedSwarm, meets, until
-from tests.whole.public_swarm import DAY_S
 
 tell = partial(mishaps.tell, expected="the swarm revoked it")
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from lab.whole.public_swarm import PublicSwarm, check
 from p2ptrain.home import outcome, result
 from p2ptrain.net.trust.certificates import wall_clock
-from tests.whole.public_swarm import PublicSwarm, check
 
 STRATEGIES = [
     "allreduce",

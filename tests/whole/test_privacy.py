@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from lab.whole.computers import NoSensors
+from lab.whole.network import MemorySocket
+from lab.whole.public_swarm import play
 from p2ptrain.daemon.resources.readings import Readings
-from tests.whole.computers import NoSensors
-from tests.whole.network import MemorySocket
-from tests.whole.public_swarm import play
 
 PROGRAM = "secret-game.exe"
 

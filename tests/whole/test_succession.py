@@ -8,8 +8,12 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.simulated import generations
-from benchmarks.simulated.generations_model import LightSwarm
+from lab.whole import generations
+from lab.whole.computers import Computer
+from lab.whole.light_swarm import LightSwarm
+from lab.whole.loop import HERE
+from lab.whole.public_swarm import DAY_S, PublicSwarm, check, kept_loss, play
+from lab.whole.worker import BLOB_BYTES, _Blobs
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.public import owners
 from p2ptrain.daemon.public.weight_keeper import kept_copies
@@ -26,10 +30,6 @@ from p2ptrain.sim.toy import SIZE
 from p2ptrain.strategies.gossip.race.hint import DEAD_STEPS
 from p2ptrain.trainer.swarm_files import SwarmFileStore, reference_of
 from tests.helpers import first_of
-from tests.whole.computers import Computer
-from tests.whole.loop import HERE
-from tests.whole.public_swarm import DAY_S, PublicSwarm, check, kept_loss, play
-from tests.whole.worker import BLOB_BYTES, _Blobs
 
 STRATEGIES = (
     "restart",

@@ -6,6 +6,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from lab.whole.loop import HERE
 from p2ptrain.control.api import PauseCommand
 from p2ptrain.daemon.training import summaries as exchange
 from p2ptrain.daemon.training.summaries import SummaryExchange
@@ -15,7 +16,6 @@ from p2ptrain.protocol.summaries import Tuned
 from p2ptrain.protocol.types import hash_blob, short
 from p2ptrain.tasks.pictures.about import summary_bytes_max
 from tests.whole.friends import FROZEN, OWN_FILES, SCHEMA, TUNED, check, inside
-from tests.whole.loop import HERE
 
 ALL = ["ann", "bob", "cem"]
 

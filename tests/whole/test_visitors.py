@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.whole.public_swarm import PublicSwarm, check
+from lab.whole.public_swarm import PublicSwarm, check
 
 
 def test_only_those_who_came_by_the_public_invite_are_visitors_also_after_a_renewal():

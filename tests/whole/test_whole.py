@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from lab.whole import scenario
+from lab.whole.scenario import Result
 from tests.helpers import first_of
-from tests.whole import scenario
-from tests.whole.scenario import Result
 
 ROOT = Path(__file__).parents[2]
 """Child processes import `tests` from here."""

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from lab.whole.public_swarm import DAY_S
 from p2ptrain.daemon.public import owners
 from p2ptrain.net.trust.certificates import wall_clock
 from tests.whole.mishaps import NamedSwarm, meets, tell, until, warnings
-from tests.whole.public_swarm import DAY_S
 
 
 @pytest.mark.parametrize(

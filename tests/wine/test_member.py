@@ -10,13 +10,13 @@ from pathlib import Path
 import psutil
 import pytest
 
+from lab.daemon.helpers import until
+from lab.own_files import own_cache, write_story  # noqa: F401
 from p2ptrain.control.client import Client
 from p2ptrain.home.swarms import free_port
 from p2ptrain.protocol.errors import ControlError
 from p2ptrain.strategies.diloco.history.engine import ASLEEP_S
 from tests.daemon.conftest import home, homes  # noqa: F401
-from tests.daemon.helpers import until
-from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.wine.windows import P2PTRAIN, PREFIX, PYTHON, PYTHONW, Windows
 
 pytestmark = [

@@ -1,6 +1,6 @@
 """Members, receipts and records for tests of credit."""
 
-from benchmarks.simulated.credit import HUGE, MONDAY, codec_of
+from lab.sim.credit import HUGE, MONDAY, codec_of
 from p2ptrain.membership.credit.collector import CreditCollector, ReceiptBook, SavedCredit
 from p2ptrain.membership.credit.records import TOTAL, CreditRecord, CreditStore, Receipt, Tally
 from p2ptrain.membership.credit.table import CreditRow

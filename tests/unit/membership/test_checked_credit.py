@@ -5,7 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
-from benchmarks.simulated.credit import codec_of
+from lab.sim.credit import codec_of
 from p2ptrain.cli.commands.credit import _show_own
 from p2ptrain.display import formatting
 from p2ptrain.display.svg import badge

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.simulated.credit import MONDAY, STRANGERS, codec_of
+from lab.sim.credit import MONDAY, STRANGERS, codec_of
 from p2ptrain.display.svg import badge
 from p2ptrain.membership.credit.collector import ReceiptBook, SavedCredit
 from p2ptrain.membership.credit.records import WEEK_S, StoreChanges, Tally, week_name, week_of
