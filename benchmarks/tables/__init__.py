@@ -9,6 +9,7 @@ from benchmarks.tables import (
     headline,
     homes,
     images,
+    learning,
     methods,
     own_tables,
     plan,
@@ -19,7 +20,6 @@ from benchmarks.tables import (
     training,
 )
 from benchmarks.tables.rows import TABLES
-from lab import results as learning
 
 __all__ = [
     "TABLES",

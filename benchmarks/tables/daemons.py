@@ -19,21 +19,6 @@ def lora() -> Rows:
 
 
 @table
-def pair() -> Rows:
-    single, both = sorted(latest("daemons.rounds", "once", by="daemons"), key=lambda one: one["daemons"])
-    yield "members", "tokens in all", "test loss", "time", "measured speedup", "speedup that `status` showed"
-    for one in (single, both):
-        times = f"{one['seconds']:,.0f} s", f"{single['seconds'] / one['seconds']:.2f}"
-        yield (
-            one["daemons"],
-            f"{one['tokens'] / 1e6} million",
-            one["test_loss"],
-            *times,
-            one["speedup"] or "none",
-        )
-
-
-@table
 def alone() -> Rows:
     yield "strategy", "time spent in steps", "speed against `task run`"
     for one in latest("daemons.joining_pays", "alone", by="strategy"):

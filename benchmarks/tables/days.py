@@ -101,15 +101,6 @@ def update() -> Rows:
 
 
 @table
-def relay() -> Rows:
-    run = latest("daemons.long_run", "relay")[-1]
-    yield "member", "tokens that it trained", "tokens in its model", "test loss", "hash of its export"
-    columns = (run[name] for name in ("tokens_trained", "tokens_shown", "test_loss", "exports"))
-    for who, trained, shown, loss, export in zip(("founder", "stranger", "visitor"), *columns, strict=True):
-        yield who, f"{trained:,}", f"{shown:,}", f"{loss:.4f}", f"`{export}`"
-
-
-@table
 def arrivals() -> Rows:
     yield "case", "time until the newcomer trains", "the newcomer downloads", "the server's peak memory"
     for one in (*latest("daemons.long_run", "latecomer"), *latest("daemons.long_run", "night")):

@@ -2,7 +2,7 @@
 
 from statistics import fmean
 
-from benchmarks.tables.rows import Rows, listed, span, table
+from benchmarks.tables.rows import Rows, listed, table
 from lab.results import latest, stored
 
 
@@ -17,16 +17,6 @@ def roles() -> Rows:
         shares = f"{100 * one['without_roles']:.0f}, {100 * one['with_roles']:.0f}"
         rows.setdefault(case, {})[one["strategy"]] = shares
     yield from ((case, *map(row.get, names)) for case, row in rows.items())
-
-
-@table
-def joining() -> Rows:
-    yield "arguments", "first newcomer", "second newcomer", "third newcomer", "share of the data fetched"
-    for one in latest("daemons.joining", "public"):
-        _, *strangers = one["results"].values()
-        seconds = (f"{each['seconds']:.0f} s" for each in strangers)
-        fetched = span(100 * each["share_of_data"] for each in strangers)
-        yield f"`{one['arguments'].removeprefix('public ')}`", *seconds, f"{fetched} %"
 
 
 @table

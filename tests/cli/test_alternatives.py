@@ -43,7 +43,7 @@ def test_the_recommended_command_trains_and_each_source_gets_a_score(home, tmp_p
     created = home.call("swarm", "create", *words, "--set=context=32", "--set=lr=0.01", "--yes")
     assert "90 % text 1, 10 % HuggingFaceFW/fineweb-edu" in created.err
     assert "new tokens" in created.err
-    assert home.folder.manifest().divides_data
+    assert home.folder.manifest().traits.divides_data
 
     home.start()
     assert home.call("start", "-d", *words, "--set=context=32", "--set=lr=0.01").code == 0

@@ -56,7 +56,7 @@ HEADERS = (
     b"X: " + b"y" * 9000,
 )
 PLACES = ("ws", "state", "join", "renew", "where", "relay", "dial-back", f"blob/{'0' * 64}")
-PATHS = (*(f"/v2/{place}" for place in PLACES), "*", "/")
+PATHS = (*(f"/v3/{place}" for place in PLACES), "*", "/")
 VERSIONS = ("1.1", "1.0", "2.0", "9")
 METHODS = ("GET", "PUT", "POST", "HEAD", "OPTIONS", "CONNECT", "TRACE", "G\0T", "")
 STEPS = (
@@ -144,7 +144,7 @@ class Live:
             for _ in range(NAMES_A_LINE):
                 self.done["names"] += 1
                 path = "/".join(rng.choices(STEPS, k=rng.randint(1, 6)))
-                writer.write(f"GET /v2/blob/{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+                writer.write(f"GET /v3/blob/{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
                 head = await reader.readuntil(b"\r\n\r\n")
                 if head[9:12] not in (b"404", b"400", b"405", b"416"):
                     self.wrong.append(f"{path!r} got {head[:40]!r}")
@@ -225,7 +225,7 @@ class Live:
         data = rng.randbytes(limits.MIB + 3)
         (self._blobs / hash_blob(data)).write_bytes(data)
         async with self.line(rng) as (reader, writer):
-            writer.write(f"GET /v2/blob/{hash_blob(data)} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+            writer.write(f"GET /v3/blob/{hash_blob(data)} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
             await reader.readuntil(b"\r\n\r\n")
             if await reader.readexactly(len(data)) != data:
                 self.wrong.append("it no longer serves blobs")

@@ -218,7 +218,7 @@ async def test_case_15_without_a_pin_a_lying_issuer_gets_everything(swarm, attac
     async with attacks.Impostor(context, REFUSAL) as impostor:
         no_pin(target.peer)
         assert not await victim.transport.dial(target.peer, [impostor.address])
-        assert b"GET /v2/ws" in impostor.heard
+        assert b"GET /v3/ws" in impostor.heard
 
 
 async def test_case_16_the_pin_stops_another_member(swarm, attacks, victim):
@@ -267,7 +267,7 @@ async def ask_as_a_stranger(attacks, host, method, path) -> bytes:
 
 async def test_case_19_a_stranger_may_join(reception, attacks):
     host = await reception.start()
-    answer = await ask_as_a_stranger(attacks, host, "POST", "/v2/join")
+    answer = await ask_as_a_stranger(attacks, host, "POST", "/v3/join")
     assert answer.startswith(b"HTTP/1.1 403")
     assert b"malformed" in answer  # the request reached the admission code
     assert host.events.ups == []
@@ -275,9 +275,9 @@ async def test_case_19_a_stranger_may_join(reception, attacks):
 
 async def test_case_20_a_stranger_may_do_nothing_else(reception, attacks):
     host = await reception.start()
-    blob = "/v2/blob/" + "0" * 64
-    others = ("/", "/v2/ws", blob, blob + "/chunks", "/v2/renew", "/v2/state", "/v2/joined", "//v2/join")
-    for path in (*others, "/v2/../v2/blob", "/v2/join/../ws", "*", "http://127.0.0.1/v2/ws"):
+    blob = "/v3/blob/" + "0" * 64
+    others = ("/", "/v3/ws", blob, blob + "/chunks", "/v3/renew", "/v3/state", "/v3/joined", "//v3/join")
+    for path in (*others, "/v3/../v3/blob", "/v3/join/../ws", "*", "http://127.0.0.1/v3/ws"):
         for method in ("GET", "POST"):
             answer = await ask_as_a_stranger(attacks, host, method, path)
             assert answer.split()[1] in (b"401", b"400"), (method, path)

@@ -449,7 +449,7 @@ async def test_ranges(store):
 
 async def test_non_members_get_nothing(store, other_swarm, attacks):
     blob, _ = store.put(1000)
-    request = f"GET /v2/blob/{blob} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    request = f"GET /v3/blob/{blob} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     stranger = other_swarm.certify(store.reader.identity)
     for membership in (None, stranger):
         context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, store.reader.identity, membership)

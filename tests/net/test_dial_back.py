@@ -122,7 +122,7 @@ async def test_a_hangup_after_the_handshake_is_a_refusal(swarm, attacks):
     async with attacks.Impostor(context, b"HTTP/1.1 404 Not Found\r\n\r\n") as impostor:
         port = int(impostor.address.rpartition(":")[2])
         assert (await asked(one, other, port)).outcome is DialBackOutcome.TURNED_AWAY
-        assert b"PUT /v2/dial-back" in impostor.heard
+        assert b"PUT /v3/dial-back" in impostor.heard
 
 
 async def test_a_member_that_cannot_be_asked_gives_no_answer(swarm):

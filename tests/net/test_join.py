@@ -253,7 +253,7 @@ async def test_requests_are_bounded(reception, attacks, monkeypatch):
     monkeypatch.setattr(joining, "REQUEST_S", 0.1)
     host = await reception.start()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
-    head = b"POST /v2/join HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
+    head = b"POST /v3/join HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
     for length, body in ((3, b"abc"), (233, bytes(233)), (10**9, bytes(300)), (232, bytes(100))):
         answer = await attacks.exchange(host.transport.port, context, host.peer, head % length + body)
         assert answer.startswith(b"HTTP/1.1 403")

@@ -68,7 +68,7 @@ async def test_strangers_do_not_stay(reception, attacks, monkeypatch):
     host = await reception.start()
     context = attacks.careless(attacks.ssl.PROTOCOL_TLS_CLIENT)
     reader, writer = await asyncio.open_connection("127.0.0.1", host.transport.port, ssl=context)
-    writer.write(b"POST /v2/join HTTP/1.1\r\n")
+    writer.write(b"POST /v3/join HTTP/1.1\r\n")
     async with asyncio.timeout(10):
         with contextlib.suppress(ConnectionResetError):
             assert await reader.read() == b""

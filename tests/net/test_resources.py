@@ -333,8 +333,8 @@ async def test_resource_11_a_redirect_to_a_local_service(victim, attack, answer)
 
 async def test_resource_06_a_body_without_end(victim, attack):
     body = b"%x\r\n%s\r\n" % (2**16, bytes(2**16))
-    chunks = f"GET /v2/blob/{victim.blob}/chunks"
-    for line in ("PUT /v2/state", "POST /v2/join", chunks, "POST /v2/nothing"):
+    chunks = f"GET /v3/blob/{victim.blob}/chunks"
+    for line in ("PUT /v3/state", "POST /v3/join", chunks, "POST /v3/nothing"):
         for length in ("Transfer-Encoding: chunked", "Content-Length: 99999999999"):
             head = f"{line} HTTP/1.1\r\nHost: x\r\n{length}\r\n\r\n".encode()
             for member in (True, False):
@@ -359,16 +359,16 @@ async def test_idle_connections_of_many_addresses(attack):
 
 async def test_resource_08_half_a_header(attack):
     for member in (True, False):
-        for half in (b"G", b"GET /v2/state HTTP/1.1\r\nHost:", b"GET /v2/state HTTP/1.1\r\nHost: x\r\n"):
+        for half in (b"G", b"GET /v3/state HTTP/1.1\r\nHost:", b"GET /v3/state HTTP/1.1\r\nHost: x\r\n"):
             _, writer = await attack.tls(member=member)
             writer.write(half)
     slow = [await attack.tls(member=member) for member in (True, False)]
-    await asyncio.gather(*(drip(line, b"GET /v2/state HTTP/1.1\r\nX: ") for line in slow))
+    await asyncio.gather(*(drip(line, b"GET /v3/state HTTP/1.1\r\nX: ") for line in slow))
 
 
 async def test_resource_09_a_body_that_stalls(attack):
     slow = []
-    for line in ("PUT /v2/state", "POST /v2/join", "GET /v2/nothing", "GET /v2/ws"):
+    for line in ("PUT /v3/state", "POST /v3/join", "GET /v3/nothing", "GET /v3/ws"):
         head = f"{line} HTTP/1.1\r\nHost: x\r\nContent-Length: 232\r\n\r\n".encode()
         for _ in range(4):
             _, writer = await attack.tls()
@@ -400,12 +400,12 @@ async def test_resource_12_a_flood(victim, attack, opcode):
 
 
 async def test_a_flood_of_joins(attack):
-    head = b"POST /v2/join HTTP/1.1\r\nHost: x\r\nContent-Length: 232\r\n\r\n"
+    head = b"POST /v3/join HTTP/1.1\r\nHost: x\r\nContent-Length: 232\r\n\r\n"
     await push(await attack.tls(member=False), repeat(head + bytes(232), 300))
 
 
 async def test_requests_without_waiting_for_answers(attack):
-    request = b"GET /v2/nothing HTTP/1.1\r\nHost: x\r\n\r\n"
+    request = b"GET /v3/nothing HTTP/1.1\r\nHost: x\r\n\r\n"
     _, writer = await attack.tls()
     writer.transport.pause_reading()
     with contextlib.suppress(OSError, TimeoutError):
@@ -419,7 +419,7 @@ async def test_requests_without_waiting_for_answers(attack):
 async def test_a_peer_that_reads_no_replies(victim, attack):
     """Covers small replies and weights. A member gets at most four transfers at once."""
     member = Identity.create()
-    for path, times in (("/v2/nothing", 2000), *[(f"/v2/blob/{victim.blob}", 1)] * 8):
+    for path, times in (("/v3/nothing", 2000), *[(f"/v3/blob/{victim.blob}", 1)] * 8):
         _, writer = await attack.tls(member)
         writer.transport.pause_reading()
         writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode() * times)
@@ -429,7 +429,7 @@ async def test_unknown_blob_ids(victim, attack):
     """They must not accumulate in a cache."""
     reader, writer = await attack.tls()
     for number in range(500):
-        writer.write(b"GET /v2/blob/%064x/chunks HTTP/1.1\r\nHost: x\r\n\r\n" % number)
+        writer.write(b"GET /v3/blob/%064x/chunks HTTP/1.1\r\nHost: x\r\n\r\n" % number)
         await reader.readuntil(b"\r\n\r\n404: Not Found")
     writer.close()
 

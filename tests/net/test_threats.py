@@ -150,24 +150,24 @@ async def test_a_flood_is_cut_before_it_costs_signatures(swarm, attacks, until):
 
 
 BAD_PATHS = (
-    "/v2/blob/",
-    "/v2/blob",
-    "/v2/",
+    "/v3/blob/",
+    "/v3/blob",
+    "/v3/",
     "/",
-    "/v2/blob/../identity.pem",
-    "/v2/blob/..%2fidentity.pem",
-    "/v2/blob/..%5cidentity.pem",
-    "/v2/blob/%2e%2e/identity.pem",
-    "/v2/blob/%2e%2e%2fidentity.pem",
-    "/v2/blob//etc/passwd",
-    "/v2/blob/" + "0" * 63,
-    "/v2/blob/" + "0" * 65,
-    "/v2/blob/" + "0" * 64 + ".part",
-    "/v2/blob/" + "0" * 63 + "%00",
-    "/v2/blob/" + "0" * 64 + "%00",
-    "/v2/blob/" + "0" * 64 + "%0a",
-    "/v2/blob/" + "A" * 64,
-    "/v2/blob/" + "0" * 64 + "/../../identity.pem",
+    "/v3/blob/../identity.pem",
+    "/v3/blob/..%2fidentity.pem",
+    "/v3/blob/..%5cidentity.pem",
+    "/v3/blob/%2e%2e/identity.pem",
+    "/v3/blob/%2e%2e%2fidentity.pem",
+    "/v3/blob//etc/passwd",
+    "/v3/blob/" + "0" * 63,
+    "/v3/blob/" + "0" * 65,
+    "/v3/blob/" + "0" * 64 + ".part",
+    "/v3/blob/" + "0" * 63 + "%00",
+    "/v3/blob/" + "0" * 64 + "%00",
+    "/v3/blob/" + "0" * 64 + "%0a",
+    "/v3/blob/" + "A" * 64,
+    "/v3/blob/" + "0" * 64 + "/../../identity.pem",
 )
 
 
@@ -190,7 +190,7 @@ async def test_garbage_in_a_header_leaves_no_traceback_in_the_log(swarm, attacks
     """aiohttp echoes an unknown `Expect` header and fails if it is not valid text."""
     victim, identity = await swarm.node(), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, swarm.certify(identity))
-    request = b"GET /v2/ws HTTP/1.1\r\nHost: x\r\nExpect: \xff\xfe\r\n\r\n"
+    request = b"GET /v3/ws HTTP/1.1\r\nHost: x\r\nExpect: \xff\xfe\r\n\r\n"
     answer = await attacks.exchange(victim.transport.port, context, victim.peer, request, b"\r\n\r\n")
     assert answer.startswith((b"HTTP/1.1 417", b"HTTP/1.1 500"))
     assert caplog.records == []

@@ -1,5 +1,8 @@
 """A peer whose protocol has another number is refused at every path, and both sides learn the number."""
 
+import re
+from pathlib import Path
+
 import pytest
 
 from p2ptrain.net.admission.admitting import JoinRefusedError
@@ -47,3 +50,9 @@ async def test_join_says_who_must_update_and_keeps_the_invite(reception, monkeyp
         with pytest.raises(JoinRefusedError, match=message):
             await join(once, Identity.create(), lambda _: True)
     assert (await join(once, Identity.create(), lambda _: True)).membership.member.slot == 1
+
+
+def test_the_raw_requests_of_these_tests_have_the_present_number():
+    """With any other they would be refused unread, and a test of a guard would pass without the guard."""
+    source = "".join(file.read_text("utf-8") for file in Path(__file__).parent.glob("*.py"))
+    assert set(re.findall(r'[ "]/v(\d+)/', source)) == {str(PROTOCOL)}

@@ -69,7 +69,7 @@ def test_cited_paths_and_tests_exist() -> None:
 
 
 def test_cited_scripts_exist() -> None:
-    paths = [module.replace(".", "/") for _, module in cited(r"[ `]((?:tests|benchmarks)(?:\.\w+)+)")]
+    paths = [module.replace(".", "/") for _, module in cited(r"[ `]((?:tests|benchmarks|lab)(?:\.\w+)+)")]
     assert [path for path in paths if not (path_exists(path) or path_exists(f"{path}.py"))] == []
 
 

@@ -130,7 +130,7 @@ class ShowcaseStore:
         self.founded = x509.load_der_x509_certificate(membership.root).not_valid_before_utc.timestamp()
         self._path = path
         self._root = membership.root
-        # The curve of another stage is about other data, so its signature does not hold here.
+        # The showcase of another stage is about other data, so its signature does not hold here.
         self.swarm = SwarmId(membership.swarm + bytes([stage] if stage > 1 else []))
         self._is_removed = is_removed
         self._held: list[SignedShowcase] = []

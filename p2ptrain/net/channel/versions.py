@@ -1,6 +1,6 @@
 """Keeps apart peers whose protocols have different numbers.
 
-Every path starts with the number, as in `/v2/join`, so neither side acts on a request of the other.
+Every path starts with the number, as in `/v3/join`, so neither side acts on a request of the other.
 Every error reply states the number in a header, which tells the caller which side must update.
 """
 

@@ -1,6 +1,6 @@
 """UPnP Internet Gateway Device 1 and 2, the port mapping protocol of most home routers.
 
-An SSDP search finds the router's description, which lists the URLs that accept commands. Decision 0028
+An SSDP search finds the router's description, which lists the URLs that accept commands. Decision 0011
 compares this client with `async-upnp-client`.
 """
 

@@ -1,20 +1,20 @@
 """The end of a run: which weights are its result, and when that is settled.
 
-    contract.py  what the node asks of an ending
-    choice.py    picks one of these from the manifest:
-    last.py      scripts, and personal and vertical models: the member's last weights
-    best.py      the same data: the last weights, unless others are clearly better
+    contract.py          what the node asks of an ending
+    choice.py            picks one of these from the manifest:
+    last.py              scripts, and personal and vertical models: the member's last weights
+    best.py              the same data: the last weights, unless others are clearly better
     by_metric.py the same for a task with `best_by`: the best weights by that metric
-    common.py    different data: the weights that all members score best together
-    recorded.py  a head or an adapter from summaries: what `strategies/summaries/` has recorded
+    common.py            different data: the weights that all members score best together
+    recorded.py          a head or an adapter from summaries: what `strategies/summaries/` has recorded
 
-    settling.py  the way from the strategy's end to `finished`, for best.py and common.py
-    participants.py   who chooses, who is waited for, and whose result may be taken
-    rivals.py    which other result a settled member must look at
-    weight_evaluator.py    downloads and evaluates the candidates
-    record.py    follows the best weights during the run
-    lengthening.py  keeps a finished result when the goal changes
-    peer_evaluator.py  scores the partners' best weights during the run
+    settling.py          the way from the strategy's end to `finished`, for best.py and common.py
+    participants.py      who chooses, who is waited for, and whose result may be taken
+    rivals.py            which other result a settled member must look at
+    weight_evaluator.py  downloads and evaluates the candidates
+    record.py            follows the best weights during the run
+    lengthening.py       keeps a finished result when the goal changes
+    peer_evaluator.py    scores the partners' best weights during the run
 
 One member, the *chooser*, picks the result from the members' *candidates*, and the others take it. All that
 they say is the field `end` of their reports. A member goes through these states:

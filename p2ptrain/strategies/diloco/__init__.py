@@ -80,7 +80,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     backoff.py                  the learning rate after a divergence
 #     config.py                   the settings, and the outer rate and momentum
 #     evaluation.py               evaluations, and the best weights
-#     stats.py                   a member's speed, its batch and its gain
+#     stats.py                    a member's speed, its batch and its gain
 #     turns.py                    members with different data take turns
 #     result.py                   which weights a member ends with
 #     history/                    the protocol, which knows nothing of learning
@@ -108,7 +108,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #
 #     trainer/diloco/                     the shared weights, with the mathematics in rule.py
 #     daemon/training/kept_weights.py     the same on a server, on disk
-#     coordination/shared_state.py               what it tells the node
+#     coordination/shared_state.py        what it tells the node
 
 from p2ptrain.strategies.diloco.config import Config
 from p2ptrain.strategies.diloco.strategy import MESSAGES, Strategy

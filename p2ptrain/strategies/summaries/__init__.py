@@ -3,14 +3,14 @@
 No founder names this strategy. The task's `Traits.summaries` call for it, and it runs around the swarm's own
 strategy; see `coordination/outer.py`.
 
-    strategy.py   picks one of these three:
-    solved.py     a head: when the inner strategy starts, and when the run ends or opens again
-    combined.py   the same for an adapter, without an inner strategy
-    spare.py      only leaves a summary, in case the members never meet
+    strategy.py      picks one of these three:
+    solved.py        a head: when the inner strategy starts, and when the run ends or opens again
+    combined.py      the same for an adapter, without an inner strategy
+    spare.py         only leaves a summary, in case the members never meet
 
-    pool.py       what follows from the members' entries: the models, the weights to tune on, the result
-    keeper.py     does whatever this member still owes to that, one request at a time
-    local_rounds.py    the keeper of an adapter, which also trains it
+    pool.py          what follows from the members' entries: the models, the weights to tune on, the result
+    keeper.py        does whatever this member still owes to that, one request at a time
+    local_rounds.py  the keeper of an adapter, which also trains it
 
 It sends `Summarise` and `Solve` to the trainer, and its own entry to the daemon with `Declare`. The daemon
 exchanges entries, as a server must too, and hands them in as `Pooled`.
