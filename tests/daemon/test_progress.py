@@ -22,7 +22,7 @@ from p2ptrain.control.client import Client
 from p2ptrain.control.run import Account, Member
 from p2ptrain.coordination.shared_state import SharedState
 from p2ptrain.daemon.daemon import StartMode
-from p2ptrain.daemon.page import summary
+from p2ptrain.daemon.page import showcase
 from p2ptrain.daemon.reporting.progress import FILE, SAMPLING_SHARE, Pace, ProgressTracker
 from p2ptrain.home.config import PageSettings
 from p2ptrain.membership.report_store import ReportStore
@@ -167,7 +167,7 @@ async def scenario(world: World, manifest: Manifest) -> None:
 
 @pytest.mark.parametrize("goal", ["tokens", pytest.param("steps", marks=pytest.mark.thorough)])
 def test_a_server_shows_the_progress_and_does_not_count_itself(tmp_path: Path, monkeypatch, goal: str):
-    monkeypatch.setattr(summary, "verify", seal._verify)
+    monkeypatch.setattr(showcase, "verify", seal._verify)
     monkeypatch.setattr(computers, "STEP_S", (0.25, 0.25))
     settings = {"batch_size": 4, "context": 25}
     manifest = Manifest(name="x", task="text", task_config=settings, **{goal: 10**6})

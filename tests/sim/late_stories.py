@@ -10,10 +10,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from p2ptrain.node.ending.contract import REOPENED
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.strategies import names
-from p2ptrain.protocol.effects import Evaluate, Split
+from p2ptrain.protocol.effects import REOPENED, Evaluate, Split
 from p2ptrain.protocol.inputs import Briefed, PeerDown, Started, TrainerLost
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN

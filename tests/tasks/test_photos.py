@@ -14,6 +14,7 @@ from PIL import Image
 
 from lab.own_files import own_cache, write_pictures  # noqa: F401
 from p2ptrain.data.loaders import images, phones
+from p2ptrain.data.loaders.images import load_picture
 from p2ptrain.data.sources import limits
 from p2ptrain.migrations.exports import edition_of_pictures
 from p2ptrain.protocol.errors import ConfigError, ManifestError
@@ -24,7 +25,6 @@ from p2ptrain.tasks.pictures.config import Preprocessing, side_of
 from p2ptrain.tasks.pictures.cutting import Cut
 from p2ptrain.tasks.pictures.index import find_pictures
 from p2ptrain.tasks.pictures.reading import load_square
-from p2ptrain.tasks.pictures.squares import load_picture
 from p2ptrain.trainer import export_files, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
