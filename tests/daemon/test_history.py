@@ -148,8 +148,8 @@ from pathlib import Path
 import p2ptrain.home.history
 p2ptrain.home.history.BATCH_S = 0.001
 from p2ptrain.control.api import Point
-from p2ptrain.home.history import History
-history = History(Path(sys.argv[1]), print)
+from p2ptrain.home.history import MetricsWriter
+history = MetricsWriter(Path(sys.argv[1]), print)
 for step in itertools.count():
     history.add(Point(time=float(step), boot=1, state="training", step=step, samples=0))
     if step % 50 == 0:
