@@ -27,6 +27,7 @@ from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import diloco
 from p2ptrain.strategies.diloco.rounds import schedule
 from p2ptrain.tasks import text
+from p2ptrain.trainer.file_tasks import with_traits
 from tests.cli.plans import LARGE
 from tests.systems import shell_words
 
@@ -309,7 +310,7 @@ def test_gossip_exchanges_after_fewer_steps_if_they_are_large(data, batch, steps
 @pytest.mark.parametrize(("lora", "steps"), [(8, 30), (0, 50)])
 def test_a_plan_keeps_the_usual_interval_of_a_pretrained_model(lora, steps):
     settings = LARGE.task_config | {"data": "own", "schema": "blob:", "model": "some/model", "lora": lora}
-    manifest = replace(LARGE, strategy="gossip", task_config=settings)
+    manifest = with_traits(replace(LARGE, strategy="gossip", task_config=settings))
     assert plan.with_exchanges(LARGE.plan, manifest, 2.5e6).exchange_steps == steps
 
 
