@@ -33,7 +33,9 @@ def _placed(value, folder):
 
 
 def still_shown(swarm):
-    """Return a release's `swarm show` without the two fields that only served older members."""
+    """Return a release's `swarm show` without push-sum, and two fields that only served older members."""
+    if swarm.get("strategy_config") == {"mode": "push_sum"}:
+        swarm = swarm | {"strategy_config": {}}
     return {key: one for key, one in swarm.items() if key not in ("rounds", "needs")}
 
 

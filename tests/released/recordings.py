@@ -119,4 +119,10 @@ RECORDINGS = {
     "e70bf9e1-shared": Recording(f"{TUNE} --share-data --yes", STORY),
     "e70bf9e1-best": Recording(f"--task=overfitting:task {LONG}", until=has_overfitted),
     "e70bf9e1-script": Recording(""),
+    # 0.7.0 is the last without traits in the manifest, and the last with push-sum.
+    "d384a5a1-table": Recording(PREDICT, TABLE, PAIR, has_averaged),
+    "d384a5a1-pictures": Recording(SOLVE, PICTURES, PAIR, has_finished),
+    "d384a5a1-adapters": Recording(COMBINE, CHATS, PAIR, has_finished),
+    "d384a5a1-server": Recording(f"{DIGITS} {DILOCO}", None, (*PAIR, "server"), has_shared),
+    "d384a5a1-push-sum": Recording(f"{DIGITS} --strategy-set mode=push_sum", None, PAIR),
 }

@@ -19,7 +19,14 @@ from tests.released.archives import HERE, NAMES, assert_within, still_shown, unp
 pytestmark = pytest.mark.usefixtures("preloaded_trainers", "short_timers")
 
 SCRIPTS = [name for name in NAMES if name.endswith("-script")]
-FINISHED = ["d62ea2a2-pictures", "e70bf9e1-pictures", "e70bf9e1-digits", "e70bf9e1-adapters"]
+FINISHED = [
+    "d62ea2a2-pictures",
+    "e70bf9e1-pictures",
+    "e70bf9e1-digits",
+    "e70bf9e1-adapters",
+    "d384a5a1-pictures",
+    "d384a5a1-adapters",
+]
 UNDER_WAY = [name for name in NAMES if name not in SCRIPTS + FINISHED]
 
 SPLITS = "train", "validation", "test"
