@@ -27,6 +27,7 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system.installation import SYSTEMS, install_command, source_url
+from p2ptrain.trainer.file_tasks import with_traits
 from tests.daemon.conftest import MakeHome
 from tests.net.web_site import WebSite
 
@@ -106,7 +107,7 @@ def test_the_message_says_what_a_stranger_needs(home, monkeypatch, settings, pre
     monkeypatch.setattr("p2ptrain.cli.commands.invite.source_url", str)
     home.found()
     invite, folder = decode_invite(home.invite()), home.folder
-    manifest = Manifest(name="x", task="text", task_config={"schema": "blob:0", **settings})
+    manifest = with_traits(Manifest(name="x", task="text", task_config={"schema": "blob:0", **settings}))
     monkeypatch.setattr(folder, "manifest", lambda: manifest)
     message = invite_message(folder, invite, None)
     assert all(words in message for words in present)

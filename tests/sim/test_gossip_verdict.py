@@ -9,13 +9,14 @@ from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.mixing_policy import MixingPolicy
+from p2ptrain.trainer.file_tasks import with_traits
 from tests.helpers import peer
 
 MEETING = Meeting(peer(2), 1, 5, True, 0.0)
 
 
 def context(still_trains=True, **task):
-    manifest = Manifest(name="own", task="text", task_config={"schema": "blob:", **task})
+    manifest = with_traits(Manifest(name="own", task="text", task_config={"schema": "blob:", **task}))
     return Fake(manifest=manifest, pacing=Pacing(manifest), still_trains=lambda _: still_trains)
 
 
