@@ -281,8 +281,9 @@ def test_all_end_with_the_same_weights(mode: str) -> None:
     assert max(math.dist(first, other) for other in others) < 1e-9
 
 
-def test_serving_does_not_disturb_finalisation() -> None:
+def test_serving_does_not_disturb_finalisation(monkeypatch) -> None:
     """A late peer's deltas are evaluated meanwhile, and must not overwrite the soup."""
+    monkeypatch.setattr("p2ptrain.coordination.finalisation.node_chooses", lambda _: False)  # as for a script
     swarm = SimSwarm(scenario(ASYNC, peers=6, seed=3, step_s=0.1))
     swarm.world.run(20.0)
     late = swarm.hosts[2]
