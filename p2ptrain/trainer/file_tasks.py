@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
-from importlib.metadata import entry_points
+from importlib.metadata import EntryPoint, entry_points
 from typing import Literal
 
 from msgspec import Struct
@@ -128,15 +128,20 @@ def built_in() -> dict[str, FileTask]:
     return {"text": TEXT} | {name: importlib.import_module(f"{PACKAGE}.{name}.about").ABOUT for name in names}
 
 
+def installed() -> dict[str, EntryPoint]:
+    """Return the tasks that other packages offer, by their names."""
+    return _installed(tuple(sys.path))
+
+
 @lru_cache(maxsize=1)
-def _installed(_search_path: tuple[str, ...]) -> set[str]:
+def _installed(_search_path: tuple[str, ...]) -> dict[str, EntryPoint]:
     """It reads every package's metadata, which takes too long for each screen."""
-    return entry_points(group=ENTRY_POINTS).names
+    return {entry.name: entry for entry in entry_points(group=ENTRY_POINTS)}
 
 
 def is_file_task(reference: str) -> bool:
     """Return whether a name means one of them. An installed task of the same name takes precedence."""
-    return reference in built_in() and reference not in _installed(tuple(sys.path))
+    return reference in built_in() and reference not in installed()
 
 
 def about(reference: str) -> FileTask:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache, lru_cache
-from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -26,7 +25,7 @@ from p2ptrain.protocol.traits import Traits
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.mix import Choice
-from p2ptrain.trainer.file_tasks import ENTRY_POINTS, built_in, is_file_task
+from p2ptrain.trainer.file_tasks import built_in, installed, is_file_task
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -244,13 +243,13 @@ def _inspected(inspect: Callable[[Any], Settings], cfg: Any, *_depends_on: objec
 
 def known() -> list[str]:
     """Return the names of all built-in and installed tasks without importing them."""
-    return sorted({*_built_in(), *_installed()})
+    return sorted({*_built_in(), *installed()})
 
 
 def check_known(reference: str) -> None:
     """Raise ManifestError for an unknown task name. Import paths are not checked until they are loaded."""
     refuse_attached(reference)
-    if ":" not in reference and reference not in _built_in() and reference not in _installed():
+    if ":" not in reference and reference not in _built_in() and reference not in installed():
         hint = suggest(reference, known(), "; or name your own as MODULE:NAME, such as my_net:task")
         raise MissingTaskError(f"there is no task `{reference}` here", hint)
 
@@ -277,7 +276,7 @@ def _import(reference: str, manifest_format: int) -> object:
         if ":" in reference:
             return pkgutil.resolve_name(reference)
         if not is_built_in(reference):
-            return _installed()[reference].load()
+            return installed()[reference].load()
         module = importlib.import_module(f"p2ptrain.tasks.{reference}")
         if hasattr(module, "__path__"):
             module = importlib.import_module(f"{module.__name__}.task")
@@ -311,10 +310,6 @@ def is_built_in(reference: str) -> bool:
     return reference in _built_in() and (reference not in built_in() or is_file_task(reference))
 
 
-def _installed() -> dict[str, EntryPoint]:
-    return {entry.name: entry for entry in entry_points(group=ENTRY_POINTS)}
-
-
 def suggest(name: str, names: Collection[str], otherwise: str = "") -> str:
     """Return a hint with the closest of `names`, or else with all of them followed by `otherwise`."""
     near = difflib.get_close_matches(name, names, n=1)
@@ -335,7 +330,7 @@ class TaskPackage(Struct, frozen=True):
 
 def module_of(reference: str) -> str:
     """Return the name of a task's module, without importing it."""
-    entry = None if ":" in reference or is_built_in(reference) else _installed().get(reference)
+    entry = None if ":" in reference or is_built_in(reference) else installed().get(reference)
     return (entry.value if entry else reference if ":" in reference else "p2ptrain").partition(":")[0].strip()
 
 

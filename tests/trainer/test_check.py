@@ -471,8 +471,9 @@ def test_an_installed_task_does_not_replace_the_package_of_a_built_in_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     installed = [EntryPoint(name, "broken:task", "p2ptrain.tasks") for name in ("digits", "text")]
-    monkeypatch.setattr("p2ptrain.trainer.task.entry_points", lambda group: installed)
-    monkeypatch.setattr("p2ptrain.trainer.file_tasks._installed", lambda _: {"digits", "text"})
+    monkeypatch.setattr(
+        "p2ptrain.trainer.file_tasks._installed", lambda _: {one.name: one for one in installed}
+    )
     assert [package_of(one.name).name for one in installed] == ["p2ptrain", "broken"]
 
 

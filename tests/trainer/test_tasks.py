@@ -48,7 +48,7 @@ def test_an_unknown_task_is_explained(reference, message):
 
 def test_installed_tasks_are_found_by_name(monkeypatch):
     entry = SimpleNamespace(name="their-net", load=lambda: digits.task)
-    monkeypatch.setattr(tasks, "entry_points", lambda group: [entry] if group == "p2ptrain.tasks" else [])
+    monkeypatch.setattr("p2ptrain.trainer.file_tasks._installed", lambda _: {entry.name: entry})
     assert "their-net" in tasks.known()
     assert tasks.find("their-net") is digits.task
 

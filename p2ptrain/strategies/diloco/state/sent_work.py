@@ -10,7 +10,7 @@ class SentWork:
     since: for each fragment, the count when it was last sent or replaced.
     followed: the count when the member was last in touch with others.
     moved: for each fragment, the digest of the last record that has moved its local weights.
-    lost: examples that were in its weights and no longer are.
+    lost: its examples that have dropped out of its weights.
     """
 
     since: list[int]
