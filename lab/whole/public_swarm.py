@@ -17,7 +17,7 @@ from lab.whole.worker import _Blobs
 from p2ptrain.daemon.daemon import StartMode
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.public import owners
-from p2ptrain.daemon.public.weight_keeper import kept_copies
+from p2ptrain.home.kept import copies as kept_copies
 from p2ptrain.home.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.admission.invite import Invite, decode_invite

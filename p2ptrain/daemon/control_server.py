@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from p2ptrain import __version__
 from p2ptrain.control import api
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
+from p2ptrain.daemon.kept.result_exchange import ResultExchange
 from p2ptrain.daemon.page.swarm_page import SwarmPage
 from p2ptrain.daemon.peers.invites import Invites, entry_points
 from p2ptrain.daemon.peers.peer_registry import apply_peer_command
@@ -29,7 +30,6 @@ from p2ptrain.daemon.peers.public_invite import invite_to_pass_on
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.recorder import WatchFeed
 from p2ptrain.daemon.reporting.status import METRICS_TYPE, Components, StatusReporter, format_metrics
-from p2ptrain.daemon.training.result_exchange import ResultExchange
 from p2ptrain.daemon.training.snapshot_download import SnapshotDownloads
 from p2ptrain.daemon.training.trainer import HANGS_S
 from p2ptrain.display.formatting import clock

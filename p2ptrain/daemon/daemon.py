@@ -17,6 +17,9 @@ from p2ptrain.coordination.contract import weighs_layers
 from p2ptrain.daemon import signals
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.kept import route
+from p2ptrain.daemon.kept.outcome_exchange import OutcomeExchange
+from p2ptrain.daemon.kept.result_exchange import ResultExchange
 from p2ptrain.daemon.page.swarm_page import SwarmPage
 from p2ptrain.daemon.peers.briefing import Briefing
 from p2ptrain.daemon.peers.network import SwarmNetwork
@@ -33,8 +36,6 @@ from p2ptrain.daemon.reporting.status import Components, StatusReporter
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors.reader import SystemSensors
 from p2ptrain.daemon.training import late_meeting
-from p2ptrain.daemon.training.outcome_exchange import OutcomeExchange
-from p2ptrain.daemon.training.result_exchange import ResultExchange
 from p2ptrain.daemon.training.roles import RoleManager
 from p2ptrain.daemon.training.shards import ShardService
 from p2ptrain.daemon.training.shared_files import SharedFileFetcher
@@ -448,6 +449,10 @@ class Daemon:
             parts, self._result, self._background, self._briefing.trusted, self._outcomes
         )
         commands.results.summaries = self._summaries
+        answer = route.answering(
+            self._folder.stage(), self._network.keeper.answer, self._outcomes.answer, commands.results.answer
+        )
+        self._network.transport.add_routes([route.MODEL.route(answer)])
         self._control = ControlServer(commands, self._home.control, parts.started_at, self._started_by)
 
     def _apply_config(self, config: Config) -> None:

@@ -1,32 +1,24 @@
-"""The record of a run's result on disk, and weights that were fetched from a member that is ahead.
+"""The record of a run's result on disk, which only the daemon writes.
 
-    result              the node's record, with its date; only the daemon writes it
-    fetched/offered     what the daemon has downloaded into that folder
-    fetched/accepted    the same, once a command has evaluated those weights
-
-Fetched weights are the result until this member has caught up by itself, or has ended anew.
+Weights that were fetched from a member that is ahead (`kept.py`) are the result until this member has caught
+up by itself, or has ended anew.
 """
 
 import logging
-import shutil
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from p2ptrain.control.result import ResultView
 from p2ptrain.coordination.result import Last, Result, goal_digest
-from p2ptrain.home import history, snapshots
+from p2ptrain.home import history, kept, snapshots
+from p2ptrain.home.kept import Fetched, RunProgress
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.protocol.messages import TAG_BYTES, Natural, Piece
-from p2ptrain.system import durable, portable
+from p2ptrain.system import durable
 
 logger = logging.getLogger(__name__)
-
-
-PARTS_MAX = 256
 
 
 class Stored(Struct, frozen=True):
@@ -41,87 +33,21 @@ class Stored(Struct, frozen=True):
     """The swarm's goal, as `goal_of` gave it to the daemon."""
 
 
-class RunProgress(Struct, frozen=True, array_like=True):
-    """How far a member has come. `work` is in steps, as in `Best`."""
-
-    rollbacks: Natural = 0
-    is_final: bool = False
-    work: Natural = 0
-
-    def is_ahead_of(self, other: RunProgress) -> bool:
-        """Return whether this member has come further than the other. None is ahead of a final one."""
-        if self.rollbacks != other.rollbacks:
-            return self.rollbacks > other.rollbacks
-        return not other.is_final and (self.is_final or self.work > other.work)
-
-
-class Held(Struct, frozen=True, array_like=True):
-    """The model that a member holds, as it tells others. Fields may only be appended.
-
-    parts: one file of whole weights, or the fragments of a snapshot. There are none while it writes those.
-    goal: a digest of the goal that it knows. Its standing is final only for that one.
-    weights: the hash of a final model's values, once that is tested.
-    """
-
-    stage: Natural
-    standing: RunProgress
-    parts: Annotated[tuple[Piece, ...], Meta(max_length=PARTS_MAX)]
-    is_snapshot: bool = False
-    goal: Annotated[bytes, Meta(max_length=TAG_BYTES)] = b""
-    weights: Annotated[str, Meta(max_length=64)] = ""
-
-    def differs_from(self, other: Held) -> bool:
-        """Return whether these are known to be other weights. A snapshot may hold the same as a file."""
-        if self.weights and other.weights:
-            return self.weights != other.weights
-        return self.is_snapshot == other.is_snapshot and self.parts != other.parts
-
-
-class Fetched(Struct, frozen=True):
-    """Another member's model.
-
-    goal: the swarm's goal at the Unix `time` of the download.
-    loss, accuracy: on this member's validation data, once they are accepted.
-    instead_of: the file of this member's own final result, if it had one then.
-    """
-
-    held: Held
-    source: str
-    time: float
-    goal: str
-    loss: float | None = None
-    accuracy: float | None = None
-    instead_of: str = ""
-
-
 def _file(folder: SwarmFolder) -> Path:
     return folder.blobs.with_name("result")
 
 
-def downloads(folder: SwarmFolder) -> Path:
-    return folder.blobs.with_name("fetched")
-
-
-def holds(folder: SwarmFolder, blob: str) -> bool:
-    """Return whether a file of weights is here, as this member's own or as a download."""
-    return any((one / blob).exists() for one in (folder.blobs, downloads(folder)))
-
-
-def _read[T](file: Path, kind: type[T]) -> T | None:
-    try:
-        return durable.read(file, kind, msgspec.msgpack)
-    except OSError:
-        return None
-
-
 def read(folder: SwarmFolder) -> Stored | None:
     """Return the record; None if it is damaged or missing."""
-    return _read(_file(folder), Stored)
+    return read_in(_file(folder).parent)
 
 
 def read_in(run: Path) -> Stored | None:
     """The same for the folder of a stage's run."""
-    return _read(run / "result", Stored)
+    try:
+        return durable.read(run / "result", Stored, msgspec.msgpack)
+    except OSError:
+        return None
 
 
 def has_ended(folder: SwarmFolder) -> bool:
@@ -144,34 +70,9 @@ def standing(folder: SwarmFolder, result: Result, work: int = 0) -> RunProgress:
     )
 
 
-def offered(folder: SwarmFolder) -> Fetched | None:
-    return _read(downloads(folder) / "offered", Fetched)
-
-
-def store_offered(folder: SwarmFolder, fetched: Fetched) -> None:
-    durable.write(downloads(folder) / "offered", msgspec.msgpack.encode(fetched))
-
-
-def accept(folder: SwarmFolder, fetched: Fetched) -> None:
-    """Make downloaded weights the result, and delete those that were fetched before."""
-    durable.write(downloads(folder) / "accepted", msgspec.msgpack.encode(fetched))
-    _prune(folder, fetched)
-
-
-def refuse(folder: SwarmFolder) -> None:
-    _prune(folder, _read(downloads(folder) / "accepted", Fetched))
-
-
-def _prune(folder: SwarmFolder, kept: Fetched | None) -> None:
-    names = {"accepted", *(one.blob for one in kept.held.parts)} if kept else set()
-    for file in downloads(folder).iterdir():
-        if file.name not in names:
-            portable.discard(file)
-
-
 def accepted(folder: SwarmFolder, result: Result, work: int = 0) -> Fetched | None:
     """Return the fetched weights, if they still replace this member's own. A new goal reopens them."""
-    fetched = _read(downloads(folder) / "accepted", Fetched)
+    fetched = kept.accepted(folder)
     if fetched is None:
         return None
     held, own, replace = fetched.held, standing(folder, result, work), msgspec.structs.replace
@@ -239,9 +140,8 @@ class ResultFile:
             durable.write(_file(self._folder), msgspec.msgpack.encode(self.stored))
         except OSError as error:  # the next change is stored whole
             logger.warning("the record of the result could not be stored: %s", error)
-        place = downloads(self._folder)
-        if (place / "accepted").exists() and accepted(self._folder, result) is None:
-            shutil.rmtree(place, ignore_errors=True)
+        if kept.accepted(self._folder) and accepted(self._folder, result) is None:
+            kept.forget_accepted(self._folder)
 
     def view(self, work: int) -> ResultView | None:
         return view_of(accepted(self._folder, self.stored.result, work) or self.stored)

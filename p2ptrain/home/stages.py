@@ -27,7 +27,6 @@ RUN_FILES = (
     "snapshots",
     "result",
     "outcome.json",
-    "fetched",
     "history.*",
     "journal*",
     "progress.json",

@@ -18,7 +18,7 @@ servers           the servers that the founder pairs with, see `servers.py`
 paired            this server's options, if it joined by pairing; see `unpaired.py`
 standby           the key that admits members while the founder is away, on stewards' computers
 votes, own-votes  the founder's heartbeat and the owners' votes, see `net/admission/succession.py`
-kept/             the swarm's best weights, see `weight_keeper.py`
+kept/             weights that are kept for others or fetched from them, see `kept.py`
 inventory         which of the lasting files were here, see `damage.py`
 visible           exists if non-members on the local network may ask to join
 blobs/            weights that peers may fetch
@@ -39,7 +39,7 @@ outcome.json      how the run has ended for the swarm, see `outcome.py`
 unpublished       the last profile, for the founder's next `publish`
 highlights.json   milestones, see `highlights.py`
 credit*           receipts and records, see `credit.py`
-summaries         what the public page shows, see `page/summary.py`
+summaries         what the public page shows, see `daemon/page/showcase.py`
 """
 
 import contextlib
@@ -440,7 +440,7 @@ class SwarmFolder:
     def forget(self) -> None:
         """Delete what was learned: weights, checkpoints, history."""
         self.drop_inventory()
-        for folder in (self.blobs, self.checkpoint, self.kept, self.path / "fetched"):
+        for folder in (self.blobs, self.checkpoint, self.kept):
             shutil.rmtree(folder, ignore_errors=True)
         for path in [
             one

@@ -14,18 +14,19 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.system import durable, portable
 
 FILE = "version"
-VERSION = 1
+VERSION = 2
 
 
 def _steps(version: int) -> Iterator[Step]:
     """Import the steps only when they are needed, since every command opens a folder."""
-    from p2ptrain.migrations import first_rounds, first_server, settled_result, text_scores
+    from p2ptrain.migrations import fetched_weights, first_rounds, first_server, settled_result, text_scores
 
     if version < 1:  # a loss does not show how it was measured
         yield text_scores.score_again
     yield first_rounds.place_in_history
     yield first_server.keep_as_history
     yield settled_result.settle
+    yield fetched_weights.join_kept
 
 
 def is_current(path: Path) -> bool:

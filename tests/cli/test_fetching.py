@@ -5,7 +5,7 @@ import json
 import pytest
 from safetensors.torch import load_file
 
-from p2ptrain.daemon.training import result_exchange
+from p2ptrain.daemon.kept import result_exchange
 from p2ptrain.home import result
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")

@@ -12,8 +12,8 @@ from p2ptrain.daemon import daemon
 from p2ptrain.daemon.control_server import DaemonCommands
 from p2ptrain.daemon.public.credit import CreditService
 from p2ptrain.daemon.public.owners import ensure_succession
-from p2ptrain.daemon.public.weight_keeper import kept_copies
 from p2ptrain.daemon.training import roles
+from p2ptrain.home.kept import copies as kept_copies
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies.gossip.averaging import Averaging
 from p2ptrain.trainer.process.messages import Crashed, TrainerInfo

@@ -35,7 +35,7 @@ def has_tested(computer):
 
 def kept_file(server):
     ended = outcome.read(server.folder)
-    return ended and ended.is_kept and (result.downloads(server.folder) / ended.blob).read_bytes()
+    return ended and ended.is_kept and (server.folder.kept / ended.blob).read_bytes()
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)

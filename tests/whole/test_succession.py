@@ -16,8 +16,8 @@ from lab.whole.public_swarm import DAY_S, PublicSwarm, check, kept_loss, play
 from lab.whole.worker import BLOB_BYTES, _Blobs
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.public import owners
-from p2ptrain.daemon.public.weight_keeper import kept_copies
 from p2ptrain.daemon.training import shared_files
+from p2ptrain.home.kept import copies as kept_copies
 from p2ptrain.net.admission.admitting import Admission, JoinRefusedError, Refusal
 from p2ptrain.net.admission.invite import EntryPoint
 from p2ptrain.net.admission.join import NoIssuerError

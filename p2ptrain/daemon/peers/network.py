@@ -12,6 +12,7 @@ from p2ptrain.control.overview import Pace
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.kept.weight_keeper import WeightKeeper
 from p2ptrain.daemon.peers.clock import are_all_out_of_date, clock_trouble, watch_clock
 from p2ptrain.daemon.peers.contacts import FORMER_MAX, ContactRegistry, saved_contacts
 from p2ptrain.daemon.peers.copies import CopyGuard
@@ -25,7 +26,6 @@ from p2ptrain.daemon.peers.removal_notices import RemovalNotices
 from p2ptrain.daemon.peers.server_search import ServerSearch
 from p2ptrain.daemon.peers.versions import VersionWatch
 from p2ptrain.daemon.public.servers import ServerConnector
-from p2ptrain.daemon.public.weight_keeper import WeightKeeper
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.home import outcome
 from p2ptrain.home.config import LimitSettings, NetworkSettings
@@ -144,7 +144,6 @@ class SwarmNetwork:
             routes=[
                 *self.manager.routes(),
                 *self.join_requests.routes(),
-                *self.keeper.routes(),
                 *self._notices.routes(),
             ],
             refused=lambda peer: self._copies.stands_back or self.is_refused(peer),

@@ -1,1 +1,1 @@
-"""What a public swarm adds: its description, servers, credit, succession and kept weights."""
+"""What a public swarm adds: its description, servers, credit and succession."""

@@ -114,7 +114,7 @@ class BlobServer:
     ) -> None:
         self._folder = folder
         self._pieces = folder / PIECES
-        self.lasting = self.kept = self.summaries = self.fetched = folder
+        self.lasting = self.kept = self.summaries = folder
         self.throttle = Throttle()
         self.missed: Callable[[str], None] = lambda _: None
         self._sent = sent
@@ -146,7 +146,7 @@ class BlobServer:
             self._may_send.set()
 
     def _path(self, blob: str) -> Path:
-        for folder in (self._pieces, self.lasting, self.kept, self.summaries, self._folder, self.fetched):
+        for folder in (self._pieces, self.lasting, self.kept, self.summaries, self._folder):
             if (folder / blob).exists():
                 return folder / blob
         self.missed(blob)

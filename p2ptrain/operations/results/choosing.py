@@ -1,7 +1,6 @@
 """Loads the weights that the record of the result names, after asking the swarm for newer ones."""
 
 import math
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
@@ -16,9 +15,10 @@ from p2ptrain.coordination.result import Best, Result
 from p2ptrain.display import scores
 from p2ptrain.display.formatting import number
 from p2ptrain.display.progress import ago
-from p2ptrain.home import result
+from p2ptrain.home import kept, result
 from p2ptrain.home.home import Home
-from p2ptrain.home.result import Fetched, Stored
+from p2ptrain.home.kept import Fetched
+from p2ptrain.home.result import Stored
 from p2ptrain.migrations.best_weights import record_from_checkpoint
 from p2ptrain.operations.frontend import waiting, warn
 from p2ptrain.operations.home import daemon_status
@@ -88,7 +88,7 @@ def swarm_model(home: Home, folder: SwarmFolder, device: str, *, fetches: bool =
         problem = ""
     if folder.stage() != stage:
         problem = f"the swarm has gone on to stage {folder.stage()}, which `p2ptrain start` joins"
-    elif outcome == "fetched" and (offered := result.offered(folder)):
+    elif outcome == "fetched" and (offered := kept.offered(folder)):
         problem = _consider(model, folder, offered)
         words = words if problem else _load(model, folder, compares=False)
     if problem:
@@ -149,7 +149,7 @@ def _load_for_visitor(model: TrainedModel, folder: SwarmFolder, fetched: Fetched
             raise WeightsError("the swarm's snapshots lack this model's buffers", "export once it has ended")
         _load_fetched(model, folder, fetched)
     except WeightsError:
-        shutil.rmtree(result.downloads(folder), ignore_errors=True)  # so that the next export asks again
+        kept.forget_accepted(folder, is_damaged=True)  # so that the next export asks again
         raise
     return _described(fetched, model)
 
@@ -330,9 +330,9 @@ def _consider(model: TrainedModel, folder: SwarmFolder, offered: Fetched) -> str
     if problem:
         model.vector.load(*before[:2])
         model.step = before[2]
-        result.refuse(folder)
+        kept.refuse(folder)
     else:
-        result.accept(folder, replace(offered, loss=found.loss, accuracy=found.accuracy))
+        kept.accept(folder, replace(offered, loss=found.loss, accuracy=found.accuracy))
     return problem
 
 
@@ -340,7 +340,7 @@ def _load_fetched(model: TrainedModel, folder: SwarmFolder, fetched: Fetched) ->
     from p2ptrain.trainer.diloco import snapshot
     from p2ptrain.trainer.diloco.rule import Values
 
-    files = [result.downloads(folder) / one.blob for one in fetched.held.parts]
+    files = [folder.kept / one.blob for one in fetched.held.parts]
 
     def fragments() -> Iterator[Values]:
         return (snapshot.read(_content(file)).weights for file in files)

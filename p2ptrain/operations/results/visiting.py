@@ -3,9 +3,9 @@
 from typing import TYPE_CHECKING
 
 from p2ptrain.coordination.result import Result, has_common_model
-from p2ptrain.home import outcome, result
+from p2ptrain.home import kept, outcome, result
 from p2ptrain.home.home import Home
-from p2ptrain.home.result import Fetched
+from p2ptrain.home.kept import Fetched
 from p2ptrain.home.stages import PastStage
 from p2ptrain.operations.frontend import warn
 from p2ptrain.operations.home import daemon_status
@@ -54,8 +54,8 @@ def fetch(home: Home, folder: SwarmFolder) -> None:
         if before is None:
             raise
         return warn(f"the swarm could not be asked ({error.message}); {FETCHED_BEFORE}")
-    if found == "fetched" and (offered := result.offered(folder)):
-        result.accept(folder, offered)
+    if found == "fetched" and (offered := kept.offered(folder)):
+        kept.accept(folder, offered)
     elif before is not None and found == "unanswered":
         warn(f"no member has answered; {FETCHED_BEFORE}")
     elif before is None and not solving.has_summaries(folder) and folder.stage() == 1:

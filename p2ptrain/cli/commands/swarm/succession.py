@@ -102,13 +102,13 @@ def _changes(
 
 def _details(folder: SwarmFolder) -> dict[str, Any]:
     from p2ptrain.daemon.public.owners import describe_motion
-    from p2ptrain.daemon.public.weight_keeper import kept_copies
+    from p2ptrain.home.kept import copies
     from p2ptrain.net.trust.certificates import public_key_of, wall_clock
 
     tally, standby = folder.tally(), folder.standby()
     if (rules := tally.rules) is None:
         return {"on": False}
-    kept = {one.offer.blob: one.offer.loss for one in kept_copies(folder)}
+    kept = {one.offer.blob: one.offer.loss for one in copies(folder)}
     return {
         "on": True,
         "after_s": rules.absence_s,

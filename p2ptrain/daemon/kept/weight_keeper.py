@@ -1,7 +1,5 @@
 """Keeps the swarm's best weights when their author leaves, and lets a trainer start from them.
 
-GET /kept    -> the offers that this member keeps; their bytes are served like any blob
-
 A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A server
 cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
 
@@ -17,36 +15,29 @@ import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from types import NoneType
-from typing import Annotated, Any, cast
 
-import msgspec
-from aiohttp import web
-from msgspec import Meta
 from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import finite_or_inf
 from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.kept import route
+from p2ptrain.daemon.kept.store import Store
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.training.shared_files import NamedFiles, download, timeout_for
+from p2ptrain.daemon.training.shared_files import NamedFiles
+from p2ptrain.home import kept
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.membership.blob_index import largest_blob
 from p2ptrain.net.admission.join import network_of
-from p2ptrain.net.admission.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
 from p2ptrain.net.admission.succession import COPIES_MAX, KeptCopy, with_copy
 from p2ptrain.net.admission.swarm_state import SuccessionRules
-from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.endpoint import Endpoint
-from p2ptrain.net.trust.identity import read_private
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.roles import has_one_model
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Adopt, Drop, Evaluate, OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
-from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.messages import Offer, Piece
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, remember
-from p2ptrain.system import durable
 from p2ptrain.trainer import swarm_files
 
 TAG = "kept:"
@@ -74,13 +65,6 @@ BEHIND = 0.1
 
 REMEMBERED_MAX = 256
 
-Offers = Annotated[tuple[Offer, ...], Meta(max_length=COPIES_MAX)]
-
-
-def _endpoint(stage: int) -> Endpoint[None, tuple[Offer, ...]]:
-    path = "/kept" if stage == 1 else f"/kept/{stage}"
-    return Endpoint(path, NoneType, cast("Any", Offers), 4096, EXCHANGES_PER_S, EXCHANGES_BURST)
-
 
 class WeightKeeper:
     """Keeps weights while `rules` returns any. The trainer's replies reach the driver through `feed`."""
@@ -91,7 +75,8 @@ class WeightKeeper:
         self.driver: Driver
         self._folder, self._rules, self.trains = folder, rules, trains
         self._me, self._manifest = folder.membership().member.peer, folder.manifest()
-        self._copies = kept_copies(folder)
+        self._copies = kept.copies(folder)
+        self._stage = folder.stage()
         self._ready: inputs.TrainerReady | None = None
         self._resuming: asyncio.Task[None] | None = None
         self._replies: dict[str, asyncio.Future[inputs.Input]] = {}
@@ -101,7 +86,7 @@ class WeightKeeper:
         self._rest_until: Seconds = 0.0
         self._background = Background()
         self.files = NamedFiles(folder.files, self._manifest)
-        self._endpoint = _endpoint(folder.stage())
+        self.store = Store(folder)
 
     @property
     def offers(self) -> tuple[Offer, ...]:
@@ -119,8 +104,9 @@ class WeightKeeper:
         """Whether it does not train, and has yet to copy files that the manifest names."""
         return not self.trains and bool(self.files.wanted(self._shared_bytes_max))
 
-    def routes(self) -> list[web.RouteDef]:
-        return [self._endpoint.route(self._answer)]
+    def answer(self) -> tuple[Offer, ...]:
+        self._keep_own()
+        return self.offers
 
     def feed(self, event: inputs.Input) -> None:
         """Take the replies to this keeper's requests, and hold back `TrainerReady` until it has resumed."""
@@ -182,10 +168,6 @@ class WeightKeeper:
         entry = self.driver.node.reports.of(peer)
         return entry.report.message.offer if entry else None
 
-    def _answer(self, *_: object) -> tuple[Offer, ...]:
-        self._keep_own()
-        return self.offers
-
     # -- copying -------------------------------------------------------------------------------------
 
     def _keep_own(self) -> None:
@@ -213,10 +195,8 @@ class WeightKeeper:
 
     async def _offers_of(self, peer: PeerId) -> list[Offer]:
         remember(self._asked, peer, (loop_time(), self._reported(peer)), REMEMBERED_MAX)
-        try:
-            offers = await self._endpoint.ask(self.driver.transport, peer, None) or ()
-        except P2PTrainError:
-            return []
+        answer = await route.ask(self.driver.transport, peer, route.Question())
+        offers = answer.copies if answer and answer.stage == self._stage else ()
         return sorted((one for one in offers if one.size_bytes <= self._bytes_max), key=lambda one: one.loss)
 
     async def _copy_from(self, peer: PeerId) -> None:
@@ -229,28 +209,22 @@ class WeightKeeper:
         if is_useless or offer.blob in self._fetching:
             return
         path, file = self.driver.transport.path_to(peer), self._folder.kept / offer.blob
-        self._fetching[offer.blob] = peer
+        self._fetching[offer.blob], is_new = peer, not file.exists()
         try:
-            if not file.exists():
-                await self._fetch([peer], offer.blob, offer.size_bytes, self._folder.kept)
-                self._rest_until = loop_time() + min(REST_MAX_S, offer.size_bytes / BYTES_PER_S)
-            if file.stat().st_size != offer.size_bytes or _is_partial(file):
-                raise WeightsError("they are not the full weights that were offered")
-            if not self.trains:
-                network = network_of(path.address.host if path and path.address else None)
-                self._store(with_copy(self._copies, KeptCopy(offer, peer, network)))
-            elif (loss := (await self._evaluate(offer.blob))[0]) < self._loss:
-                self._store_best(replace(offer, loss=loss), peer)
+            async with self.store.holding(self.driver, [peer], Piece(offer.blob, offer.size_bytes)):
+                if is_new:
+                    self._rest_until = loop_time() + min(REST_MAX_S, offer.size_bytes / BYTES_PER_S)
+                if file.stat().st_size != offer.size_bytes or _is_partial(file):
+                    raise WeightsError("they are not the full weights that were offered")
+                if not self.trains:
+                    network = network_of(path.address.host if path and path.address else None)
+                    self._store(with_copy(self._copies, KeptCopy(offer, peer, network)))
+                elif (loss := (await self._evaluate(offer.blob))[0]) < self._loss:
+                    self._store_best(replace(offer, loss=loss), peer)
         except (OSError, P2PTrainError) as error:
             logger.debug("the best weights were not copied: %s", error)
         finally:
             del self._fetching[offer.blob]
-            self._delete_unused()
-
-    async def _fetch(self, sources: list[PeerId], blob: BlobId, size_bytes: int, folder: Path) -> None:
-        if (self._folder.blobs / blob).exists():
-            return swarm_files.link(self._folder.blobs / blob, folder / blob)
-        await download(self.driver, sources, blob, size_bytes, folder, timeout_for(size_bytes))
 
     def _store_best(self, offer: Offer, sponsor: bytes = b"") -> None:
         """Replace the evaluated copy. Those from a time without a trainer stay until they are evaluated."""
@@ -261,17 +235,9 @@ class WeightKeeper:
         return [one for one in self._copies if not one.is_evaluated and one.offer.blob not in self._evaluated]
 
     def _store(self, copies: list[KeptCopy]) -> None:
-        durable.write(self._folder.kept / "index", msgspec.msgpack.encode(copies))
+        kept.store_copies(self._folder, copies)
         self._copies = copies
-        self._delete_unused()
-
-    def _delete_unused(self) -> None:
-        used = {*self._fetching, *(one.blob for one in self.offers)}
-        with suppress(OSError):  # Windows cannot delete a file that is being sent
-            clear_parts(self._folder.kept)
-            for file in self._folder.kept.iterdir():
-                if len(file.name) == 64 and file.name not in used:
-                    file.unlink()
+        self.store.delete_unused()
 
     async def _keep_shared_files(self) -> None:
         while self.files.wanted(limits.BLOB_BYTES_MAX):
@@ -294,16 +260,16 @@ class WeightKeeper:
             copy = next((one for one in self._copies if one.is_evaluated), None)
             if copy and not 0 < self._manifest.steps <= ready.step:
                 best = copy.offer
-                kept, own = await self._evaluate(best.blob, OWN)
+                copied, own = await self._evaluate(best.blob, OWN)
                 is_own = ready.step > 0 and (self._manifest.learns_from_all or not copy.sponsor)
-                if not is_own and kept + (BEHIND * abs(kept) if ready.step else 0.0) < own:
+                if not is_own and copied + (BEHIND * abs(copied) if ready.step else 0.0) < own:
                     await self._request(best.blob, lambda tag, ref: Adopt(tag, ref, OptimizerState.RESET))
                     logger.info(
-                        "resuming from the swarm's best weights: loss %.4g instead of %.4g", kept, own
+                        "resuming from the swarm's best weights: loss %.4g instead of %.4g", copied, own
                     )
                     # At step 0, a strategy may draw new weights and rely on catching up with a peer.
                     others = filter(None, map(self._reported, self.driver.transport.connected))
-                    can_catch_up = any(one.loss <= kept for one in others)
+                    can_catch_up = any(one.loss <= copied for one in others)
                     memory = ready.memory if self._manifest.has_race else b""  # it has the chosen rate
                     step = ready.step or int(not can_catch_up)
                     ready = replace(ready, step=step, memory=memory, has_kept_weights=True)
@@ -360,17 +326,6 @@ class WeightKeeper:
         if isinstance(reply, inputs.LearnFailed):
             raise WeightsError(reply.reason)
         return reply
-
-
-def kept_copies(folder: SwarmFolder) -> list[KeptCopy]:
-    """Read which weights a swarm's folder keeps."""
-    index = folder.kept / "index"
-    try:
-        copies = msgspec.msgpack.decode(read_private(index), type=list[KeptCopy]) if index.exists() else []
-    except OSError, msgspec.DecodeError, UnicodeDecodeError:
-        logger.warning("%s is damaged: the best weights will be copied from members again", index)
-        return []
-    return [one for one in copies[-COPIES_MAX:] if (folder.kept / one.offer.blob).exists()]
 
 
 def _is_partial(file: Path) -> bool:

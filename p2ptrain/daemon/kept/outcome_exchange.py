@@ -1,7 +1,5 @@
 """Tells servers how the run has ended, and has them keep all that an export needs.
 
-POST /outcome    a `Word` -> another
-
 `reporting/run_status/outcome.py` decides whose word holds. Members believe only trusted members' answers.
 """
 
@@ -10,29 +8,25 @@ import math
 from contextlib import suppress
 from operator import attrgetter
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.control.overview import Outcome
 from p2ptrain.coordination.result import ends_with_snapshot, has_common_model
+from p2ptrain.daemon.kept import route
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.run_status.outcome import INVITED, TRUSTED, VISITOR, Offers, Rank
 from p2ptrain.daemon.reporting.run_status.own_outcome import OwnOutcome
 from p2ptrain.daemon.reporting.status import Components
-from p2ptrain.daemon.training.shared_files import download, timeout_for
+from p2ptrain.home import kept, snapshots
 from p2ptrain.home import outcome as home_outcome
-from p2ptrain.home import result as home_result
-from p2ptrain.home import snapshots
 from p2ptrain.home.result import ResultFile
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds, peer_from_text, peer_text
-from p2ptrain.system import portable
-from p2ptrain.trainer import swarm_files
 
 EVERY_S: Seconds = 2.0
 AGAIN_MAX_S: Seconds = 1800.0
@@ -45,22 +39,13 @@ RETRY_S: Seconds = 30.0
 """A server's pause after a copy that has left something missing."""
 
 ANSWER_S: Seconds = 3.0
+POLL_S: Seconds = 0.25
 HAND_OVER_S: Seconds = 15.0
 """A member that stops waits this long for a server's copy. That is enough for a small model."""
 
 
-class Word(Struct, frozen=True, array_like=True):
-    """A member's own outcome, or the one that a server has taken. Fields may only be appended."""
-
-    outcome: Outcome | None
-    is_copying: bool = False
-
-
-OUTCOME = Endpoint("/outcome", Word, Word, 4 * limits.KIB, per_s=4.0, at_once=16)
-
-
 class OutcomeExchange:
-    """Sets `ProgressTracker.outcome`. Build it before listening."""
+    """Sets `ProgressTracker.outcome`."""
 
     def __init__(self, parts: Components, file: ResultFile, background: Background) -> None:
         self._parts = parts
@@ -76,11 +61,9 @@ class OutcomeExchange:
         self._rollbacks = (-1, 0)
         self._occasion: object = None
         self._asked: dict[PeerId, tuple[Seconds, int]] = {}
-        self._answers: dict[PeerId, Word] = {}
+        self._answers: dict[PeerId, route.Answer] = {}
         self._copying: asyncio.Task[None] | None = None
         self._tried = "", -math.inf
-        self._transport.blobs.fetched = home_result.downloads(parts.folder)
-        self._transport.add_routes([OUTCOME.route(self._answer)])
 
     async def run(self) -> None:
         while True:
@@ -95,7 +78,7 @@ class OutcomeExchange:
                     await self.refresh()
                     if not any(one.is_copying for one in self._answers.values()):
                         return
-                    await asyncio.sleep(1 / OUTCOME.per_s)
+                    await asyncio.sleep(POLL_S)
         except TimeoutError:
             logger.warning("the server has not copied the whole result yet, and goes on at the next start")
 
@@ -190,9 +173,9 @@ class OutcomeExchange:
     async def _ask_one(self, peer: PeerId, own: Outcome | None) -> None:
         _, retries = self._asked.get(peer, (0.0, 0))
         self._answers.pop(peer, None)
-        with suppress(P2PTrainError, TimeoutError):
+        with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S):
-                answer = await OUTCOME.ask(self._transport, peer, Word(own))
+                answer = await route.ask(self._transport, peer, route.Question(own))
             if answer is not None:
                 self._answers[peer] = answer
         is_copying = peer in self._answers and self._answers[peer].is_copying
@@ -201,14 +184,15 @@ class OutcomeExchange:
 
     # -- a server --------------------------------------------------------------------------------------
 
-    def _answer(self, peer: PeerId, word: Word) -> Word:
+    def answer(self, peer: PeerId, offer: Outcome | None) -> tuple[Outcome | None, bool]:
+        """Return the outcome to tell a member, and whether its files are being copied."""
         if not self._serves:
-            return Word(self._own.latest)
-        if (offer := word.outcome) is not None and offer.author == peer_text(peer) and self._fits(offer):
+            return self._own.latest, False
+        if offer is not None and offer.author == peer_text(peer) and self._fits(offer):
             self._hear(peer, offer)
         self._review()
         self._copy()
-        return Word(self._parts.progress.outcome, self._is_copying)
+        return self._parts.progress.outcome, self._is_copying
 
     def _hear(self, peer: PeerId, offer: Outcome) -> None:
         # The snapshot has been checked round by round, and a visitor's file has not.
@@ -228,7 +212,7 @@ class OutcomeExchange:
 
     def _has_all(self, outcome: Outcome) -> bool:
         if outcome.blob:
-            has_weights = home_result.holds(self._parts.folder, outcome.blob)
+            has_weights = kept.has_final(self._parts.folder, outcome.blob)
         else:
             has_weights = ends_with_snapshot(self._manifest) and self._node.context.shared_state.has_ended
         return has_weights and not self._parts.network.keeper.files.wanted(limits.BLOB_BYTES_MAX)
@@ -248,21 +232,15 @@ class OutcomeExchange:
                 self._copying = self._background.start(self._fetch(outcome, sources[:ASKED_MAX]))
 
     async def _fetch(self, outcome: Outcome, sources: list[PeerId]) -> None:
-        parts, blob = self._parts, BlobId(Ref(outcome.blob))
-        folder = home_result.downloads(parts.folder)
+        parts, keeper, blob = self._parts, self._parts.network.keeper, BlobId(Ref(outcome.blob))
         try:
-            await parts.network.keeper.files.fetch(parts.driver, sources, self._bytes_max)
-            if blob and (parts.folder.kept / blob).exists():
-                swarm_files.link(parts.folder.kept / blob, folder / blob)
-            elif blob and not (folder / blob).exists():
-                timeout_s = timeout_for(outcome.size_bytes)
-                await download(parts.driver, sources, blob, outcome.size_bytes, folder, timeout_s)
+            await keeper.files.fetch(parts.driver, sources, self._bytes_max)
+            if blob:
+                async with keeper.store.holding(parts.driver, sources, Piece(blob, outcome.size_bytes)):
+                    kept.store_final(parts.folder, blob)
         except (P2PTrainError, OSError) as error:
             logger.debug("the result was not copied: %s", error)
             return
         finally:
             self._tried = outcome.blob, loop_time()
-        for earlier in folder.glob("*"):
-            if earlier.name != blob:
-                portable.discard(earlier)
         self._review()

@@ -2,29 +2,26 @@
 
 A trusted member's final model also replaces another final one, as it does between running members.
 
-GET /result    -> a `Held` as msgpack; its parts are served like any blob
-
 It needs no trainer, so it also works during a pause. The command that asked for the weights evaluates them.
 """
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
-from types import NoneType
 from typing import Literal
 
 from p2ptrain.control.result import FetchState
 from p2ptrain.coordination.result import goal_digest
 from p2ptrain.coordination.shared_state import SNAPSHOT_WANTED
+from p2ptrain.daemon.kept import route
+from p2ptrain.daemon.kept.outcome_exchange import OutcomeExchange
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.status import Components
-from p2ptrain.daemon.training.outcome_exchange import OutcomeExchange
-from p2ptrain.daemon.training.shared_files import download
 from p2ptrain.daemon.training.summaries import SummaryExchange
+from p2ptrain.home import kept
 from p2ptrain.home import result as home_result
-from p2ptrain.home.result import Fetched, Held, ResultFile, RunProgress
+from p2ptrain.home.kept import Fetched, Held, RunProgress
+from p2ptrain.home.result import ResultFile
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.endpoint import Endpoint
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.runner import STRATEGY_TIMER
 from p2ptrain.protocol import inputs, limits
@@ -45,11 +42,9 @@ WRITING_S: Seconds = 120.0
 
 TRIES = 3
 
-RESULT = Endpoint("/result", NoneType, Held, 32 * limits.KIB, per_s=2.0, at_once=8)
-
 
 class ResultExchange:
-    """Answers members, and runs one fetch at a time. Build it before listening.
+    """Answers members, and runs one fetch at a time.
 
     Args:
         trusted: returns the founder, the owners and the servers that may admit members.
@@ -75,9 +70,11 @@ class ResultExchange:
         self._ended: FetchState | None = None
         self.summaries: SummaryExchange | None = None
         self._wanted: tuple[Piece, ...] = ()
-        self._transport.add_routes([RESULT.route(lambda *_: self._agreed() or self._held())])
 
     # -- answering -------------------------------------------------------------------------------------
+
+    def answer(self) -> Held | None:
+        return self._agreed() or self._held()
 
     def _standing(self) -> RunProgress:
         return home_result.standing(self._parts.folder, self._file.stored.result, self._node.work)
@@ -106,7 +103,7 @@ class ResultExchange:
     def _agreed(self) -> Held | None:
         """Return the weights of the swarm's outcome, if their file is here."""
         outcome = self._parts.progress.outcome
-        if outcome is None or not (outcome.blob and home_result.holds(self._parts.folder, outcome.blob)):
+        if outcome is None or not (outcome.blob and kept.has(self._parts.folder, outcome.blob)):
             return None
         piece = Piece(BlobId(Ref(outcome.blob)), outcome.size_bytes)
         standing = RunProgress(outcome.rollbacks, True, outcome.work)
@@ -121,7 +118,7 @@ class ResultExchange:
             return ended
         if self._task is None or self._task.done():
             self._task = self._background.start(self._run(bytes_max))
-        folder = home_result.downloads(self._parts.folder)
+        folder = self._parts.folder.kept
         done = sum(one.size_bytes for one in self._wanted if (folder / one.blob).exists())
         size = sum(one.size_bytes for one in self._wanted)
         return FetchState("downloading" if size else "asking", done, size)
@@ -202,11 +199,8 @@ class ResultExchange:
     async def _ask(self, peer: PeerId) -> Held | None:
         if not self._node.trusts(peer, loop_time()):
             return None
-        with suppress(P2PTrainError):
-            held = await RESULT.ask(self._transport, peer, None)
-            if held is not None and held.stage == self._stage:
-                return held
-        return None
+        answer = await route.ask(self._transport, peer, route.Question(wants_newest=True))
+        return answer.newest if answer and answer.stage == self._stage else None
 
     def _reported(self, report: Report) -> Held | None:
         """Return the best weights that a report offers. Under `diloco` it does not tell their work."""
@@ -233,18 +227,18 @@ class ResultExchange:
         if sum(one.size_bytes for one in held.parts) > bytes_max:
             return False
         self._wanted = held.parts
-        folder = home_result.downloads(parts.folder)
         sources = [
             one for one in dict.fromkeys([peer, *self._node.bootstraps]) if one in self._transport.connected
         ]
+        name = parts.network.name_of(short(peer))
+        own, goal = self._file.stored.result.settled_offer, home_result.goal_of(parts.folder)
+        fetched = Fetched(held, name, wall_clock().timestamp(), goal, instead_of=own.blob if own else "")
         try:
-            for part in (one for one in held.parts if not (folder / one.blob).exists()):
+            kept.store_offered(parts.folder, fetched)  # first, so that a second try finds the parts
+            parts.network.keeper.store.delete_unused()
+            for part in held.parts:
                 timeout_s = 30 + part.size_bytes / limits.UPLOAD_MIN
-                await download(parts.driver, sources, part.blob, part.size_bytes, folder, timeout_s)
-            name = parts.network.name_of(short(peer))
-            own, goal = self._file.stored.result.settled_offer, home_result.goal_of(parts.folder)
-            fetched = Fetched(held, name, wall_clock().timestamp(), goal, instead_of=own.blob if own else "")
-            home_result.store_offered(parts.folder, fetched)
+                await parts.network.keeper.store.fetch(parts.driver, sources, part, timeout_s)
         except (P2PTrainError, OSError) as error:
             logger.warning("the model of %s could not be fetched: %s", short(peer), error)
             return False
