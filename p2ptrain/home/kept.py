@@ -70,7 +70,7 @@ class Held(Struct, frozen=True, array_like=True):
 class Fetched(Struct, frozen=True):
     """Another member's model.
 
-    goal: the swarm's goal at the Unix `time` of the download.
+    time: the Unix time of the download.
     loss, accuracy: on this member's validation data, once they are accepted.
     instead_of: the file of this member's own final result, if it had one then.
     """
@@ -78,7 +78,6 @@ class Fetched(Struct, frozen=True):
     held: Held
     source: str
     time: float
-    goal: str
     loss: float | None = None
     accuracy: float | None = None
     instead_of: str = ""

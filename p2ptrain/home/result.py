@@ -1,4 +1,4 @@
-"""The record of a run's result on disk, which only the daemon writes.
+"""The node's one record of how a run has ended: its own result, and the swarm's outcome.
 
 Weights that were fetched from a member that is ahead (`kept.py`) are the result until this member has caught
 up by itself, or has ended anew.
@@ -10,12 +10,14 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from p2ptrain.control.overview import Outcome
 from p2ptrain.control.result import ResultView
 from p2ptrain.coordination.result import Last, Result, goal_digest
 from p2ptrain.home import history, kept, snapshots
 from p2ptrain.home.kept import Fetched, RunProgress
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import durable
 
 logger = logging.getLogger(__name__)
@@ -30,24 +32,42 @@ class Stored(Struct, frozen=True):
     ended_with: Last | None = None
     """The last weights of that end. A finished run is reopened at every start, and ends again."""
     goal: str = ""
-    """The swarm's goal, as `goal_of` gave it to the daemon."""
+    """The swarm's goal, as the hex digest that the daemon had when it wrote `result`."""
+    outcome: Outcome | None = None
+    """The swarm's word that its run has ended. A server or a finished member sends a lost one again."""
 
 
 def _file(folder: SwarmFolder) -> Path:
     return folder.blobs.with_name("result")
 
 
+def _stored(file: Path) -> Stored:
+    try:
+        return durable.read(file, Stored, msgspec.msgpack) or Stored(Result())
+    except OSError:
+        return Stored(Result())
+
+
 def read(folder: SwarmFolder) -> Stored | None:
-    """Return the record; None if it is damaged or missing."""
+    """Return the record; None if it is damaged, or if this member has recorded no result."""
     return read_in(_file(folder).parent)
 
 
 def read_in(run: Path) -> Stored | None:
     """The same for the folder of a stage's run."""
-    try:
-        return durable.read(run / "result", Stored, msgspec.msgpack)
-    except OSError:
-        return None
+    stored = _stored(run / "result")
+    return stored if stored.goal or stored.result != Result() else None
+
+
+def outcome_of(folder: SwarmFolder) -> Outcome | None:
+    """Return the outcome of the present run. A past stage has none."""
+    found = _stored(folder.path / "result").outcome
+    return found if found and is_for(found, folder.manifest(), folder.stage()) else None
+
+
+def is_for(outcome: Outcome, manifest: Manifest, stage: int) -> bool:
+    """Return whether an outcome is that of this run. A new goal or stage is another run."""
+    return (outcome.stage, outcome.goal) == (stage, goal_digest(manifest).hex())
 
 
 def has_ended(folder: SwarmFolder) -> bool:
@@ -55,11 +75,6 @@ def has_ended(folder: SwarmFolder) -> bool:
     if stored := read(folder):
         return stored.result.is_final
     return any(one.state == "finished" for one in history.read(folder.path, or_empty=True)[-2:])
-
-
-def goal_of(folder: SwarmFolder) -> str:
-    manifest = folder.manifest()
-    return repr((manifest.steps, manifest.tokens, manifest.target_loss))
 
 
 def standing(folder: SwarmFolder, result: Result, work: int = 0) -> RunProgress:
@@ -76,7 +91,7 @@ def accepted(folder: SwarmFolder, result: Result, work: int = 0) -> Fetched | No
     if fetched is None:
         return None
     held, own, replace = fetched.held, standing(folder, result, work), msgspec.structs.replace
-    if fetched.goal != goal_of(folder) or held.goal not in (b"", goal_digest(folder.manifest())):
+    if held.goal != goal_digest(folder.manifest()):
         held = replace(held, standing=replace(held.standing, is_final=False))
     settled = result.settled_offer
     is_rival = (
@@ -122,9 +137,9 @@ class ResultFile:
 
     def __init__(self, folder: SwarmFolder) -> None:
         self._folder = folder
-        self.stored = read(folder) or Stored(Result())
+        self.stored = _stored(_file(folder))
         self._seen = self.stored.result
-        self._goal = goal_of(folder)
+        self._goal = goal_digest(folder.manifest()).hex()
 
     def update(self, result: Result) -> None:
         """Store the node's record. Call it before the node's effects delete the weights of the last one."""
@@ -136,12 +151,19 @@ class ResultFile:
         ends_another_goal = result.is_final and before.goal != self._goal
         if _without_news(result) == _without_news(before.result) and not ends_another_goal:
             return
+        self._write()
+        if kept.accepted(self._folder) and accepted(self._folder, result) is None:
+            kept.forget_accepted(self._folder)
+
+    def note(self, outcome: Outcome | None) -> None:
+        self.stored = msgspec.structs.replace(self.stored, outcome=outcome)
+        self._write()
+
+    def _write(self) -> None:
         try:
             durable.write(_file(self._folder), msgspec.msgpack.encode(self.stored))
         except OSError as error:  # the next change is stored whole
             logger.warning("the record of the result could not be stored: %s", error)
-        if kept.accepted(self._folder) and accepted(self._folder, result) is None:
-            kept.forget_accepted(self._folder)
 
     def view(self, work: int) -> ResultView | None:
         return view_of(accepted(self._folder, self.stored.result, work) or self.stored)

@@ -26,7 +26,6 @@ RUN_FILES = (
     "kept",
     "snapshots",
     "result",
-    "outcome.json",
     "history.*",
     "journal*",
     "progress.json",

@@ -35,7 +35,7 @@ personal*         the member's own weights, which are never sent
 journal           the last run's inputs, for `p2ptrain replay`
 history.sqlite    the training history, see `history.py`
 progress.json     the measured pace and the last sample, see `progress.py`
-outcome.json      how the run has ended for the swarm, see `outcome.py`
+result            how the run has ended, here and for the swarm; see `result.py`
 unpublished       the last profile, for the founder's next `publish`
 highlights.json   milestones, see `highlights.py`
 credit*           receipts and records, see `credit.py`
@@ -444,7 +444,7 @@ class SwarmFolder:
             shutil.rmtree(folder, ignore_errors=True)
         for path in [
             one
-            for name in ("journal*", "history.*", "snapshots", "result", "outcome.json", "personal*")
+            for name in ("journal*", "history.*", "snapshots", "result", "personal*")
             for one in self.path.glob(name)
         ]:
             path.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Reads and rewrites checkpoints as releases up to 0.6.0 wrote them.
+"""Reads and rewrites checkpoints as releases up to 0.7.0 wrote them.
 
 `trainer/weights/checkpoint.py` needs torch, which a server lacks and a daemon must not load.
 """
@@ -76,19 +76,23 @@ class Checkpoint(Tensors):
             return self.metadata["sha256"] == _digest(self.metadata["facts"], self.entries, self.chunks)
         return False
 
-    def rewrite(self, memory: bytes, name: str, value: bytes) -> None:
-        """Replace the memory, and one tensor of bytes. That one goes last, so the others stay aligned."""
+    def rewrite(self, memory: bytes, tensors: dict[str, bytes]) -> None:
+        """Replace the memory, and some tensors of bytes. Those go last, so the others stay aligned."""
         facts = json.dumps(self._facts | {"memory": base64.b64encode(memory).decode()})
         entries = {}
         end = 0
-        for other in sorted(self.entries.keys() - {name}, key=lambda one: self.entries[one]["data_offsets"]):
+        for other in sorted(
+            self.entries.keys() - tensors.keys(), key=lambda one: self.entries[one]["data_offsets"]
+        ):
             first, last = self.entries[other]["data_offsets"]
             entries[other] = self.entries[other] | {"data_offsets": [end, end + last - first]}
             end += last - first
-        entries[name] = {"dtype": "U8", "shape": [len(value)], "data_offsets": [end, end + len(value)]}
+        for name, value in tensors.items():
+            entries[name] = {"dtype": "U8", "shape": [len(value)], "data_offsets": [end, end + len(value)]}
+            end += len(value)
 
         def chunks(one: str) -> Iterator[bytes]:
-            return iter([value]) if one == name else self.chunks(one)
+            return iter([tensors[one]]) if one in tensors else self.chunks(one)
 
         metadata = {"facts": facts, "sha256": _digest(facts, entries, chunks)}
         header = json.dumps({"__metadata__": metadata} | entries).encode()

@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 
 from p2ptrain.migrations.checkpoints import UNREADABLE
-from p2ptrain.migrations.step import Change, Folder
+from p2ptrain.migrations.step import Change, Folder, runs_of
 from p2ptrain.system import durable
 
 
 def join_kept(folder: Folder) -> Iterator[Change]:
-    for run in (folder.path, *sorted(folder.path.glob("stages/*"))):
+    for run in runs_of(folder):
         if (run / "fetched").is_dir():
             yield partial(_move, run)
 

@@ -47,7 +47,7 @@ def _with_whole_goal(position: Position, manifest: Manifest) -> Position:
 def _rewrite(checkpoint: Checkpoint, position: Position) -> None:
     shared = [name for name in checkpoint.entries if name.startswith("shared/") and name.endswith("/weights")]
     label = Label(position, (), sum(checkpoint.entries[name]["shape"][0] for name in shared))
-    checkpoint.rewrite(_memory(checkpoint.memory, label), LABEL, b"\0" + label.encode())
+    checkpoint.rewrite(_memory(checkpoint.memory, label), {LABEL: b"\0" + label.encode()})
 
 
 def _memory(stored: bytes, label: Label) -> bytes:

@@ -19,7 +19,15 @@ VERSION = 2
 
 def _steps(version: int) -> Iterator[Step]:
     """Import the steps only when they are needed, since every command opens a folder."""
-    from p2ptrain.migrations import fetched_weights, first_rounds, first_server, settled_result, text_scores
+    from p2ptrain.migrations import (
+        fetched_weights,
+        first_rounds,
+        first_server,
+        goals,
+        score_files,
+        settled_result,
+        text_scores,
+    )
 
     if version < 1:  # a loss does not show how it was measured
         yield text_scores.score_again
@@ -27,6 +35,8 @@ def _steps(version: int) -> Iterator[Step]:
     yield first_server.keep_as_history
     yield settled_result.settle
     yield fetched_weights.join_kept
+    yield score_files.join
+    yield goals.name_by_digest
 
 
 def is_current(path: Path) -> bool:

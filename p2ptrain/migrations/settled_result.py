@@ -11,6 +11,7 @@ import msgspec
 from p2ptrain.coordination.result import Settled, goal_digest
 from p2ptrain.migrations import checkpoints
 from p2ptrain.migrations.checkpoints import UNREADABLE, Checkpoint
+from p2ptrain.migrations.goals import aim_of
 from p2ptrain.migrations.step import Change, Folder
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.system import durable
@@ -33,8 +34,7 @@ def settled_by(checkpoint: Checkpoint, manifest: Manifest) -> Settled | None:
     """Return None if the goal has changed since, so that there is more to train."""
     layers = checkpoints.unwrap(checkpoint.memory)[0]
     stopping = layers.get(checkpoints.STOPPING, {})
-    aim = [manifest.steps or -manifest.swarm_steps, manifest.target_loss]
-    if stopping.get("result") and stopping["aim"] == aim:
+    if stopping.get("result") and stopping["aim"] == aim_of(manifest):
         return Settled(goal_digest(manifest), checkpoint.step, stopping["reason"], is_early=True)
     counted = sum(layers.get(checkpoints.STEPS, {}).values())
     if 0 < manifest.steps <= checkpoint.step or 0 < manifest.swarm_steps <= counted:

@@ -23,3 +23,8 @@ Change = Callable[[], None]
 
 Step = Callable[[Folder], Iterator[Change]]
 """Only reads, and yields what is to be changed. It leaves a damaged file to that file's usual reader."""
+
+
+def runs_of(folder: Folder) -> list[Path]:
+    """Return where the present run has its files, and each past stage."""
+    return [folder.path, *sorted(folder.path.glob("stages/*"))]

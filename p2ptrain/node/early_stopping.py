@@ -19,6 +19,7 @@ from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.different_data.meeting import RETURN_S
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
+from p2ptrain.coordination.result import goal_digest
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SendReport, SetTimer, Split
 from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
@@ -41,7 +42,7 @@ The wait is also at least half the steps that it took to reach the best loss (gu
 class StoppingState(Struct):
     """The stopping state that is saved in checkpoints.
 
-    aim: the planned steps (negative if those of all members) and target loss for which this state is valid.
+    goal: the digest of the goal for which this state is valid.
     best, step: the loss and step of the last improvement.
     reports: the number of evaluations since then.
     result, reason: the final report and the reason for stopping, once stopped.
@@ -51,7 +52,7 @@ class StoppingState(Struct):
     sizes: the examples of the members in `company`.
     """
 
-    aim: tuple[int, float | None]
+    goal: bytes = b""
     best: float = math.inf
     step: int = 0
     reports: int = 0
@@ -88,7 +89,7 @@ class EarlyStopping:
             manifest.steps or manifest.is_attached or getattr(settings, "rounds", 0)
         )
         self._has_whole_offers = not manifest.by_columns and tested_on(settings) is Split.TEST
-        self._record = StoppingState((manifest.steps or -manifest.swarm_steps, manifest.target_loss))
+        self._record = StoppingState(goal_digest(manifest))
         self._last_report: Report | None = None
         self._check = OfferCheck()
         self._backoff = OfferBackoff()
@@ -107,13 +108,13 @@ class EarlyStopping:
     def resume(self, ready: TrainerReady) -> TrainerReady:
         """Restore the saved state unless the goal or the data changed. Return `ready` with the rest."""
         self._check = OfferCheck()
-        self._record = StoppingState(self._record.aim, step=ready.step, data=ready.own_data)
+        self._record = StoppingState(self._record.goal, step=ready.step, data=ready.own_data)
         self.has_stopped = False
         self._knows_others_since = math.inf
         if not ready.memory.startswith(MARK):
             return ready
         record, rest = msgspec.msgpack.decode(ready.memory[len(MARK) :], type=tuple[StoppingState, bytes])
-        if record.aim == self._record.aim and record.data in ("", ready.own_data):
+        if record.goal == self._record.goal and record.data in ("", ready.own_data):
             self._record = replace(record, data=ready.own_data)
         self.has_stopped = self._record.result is not None
         return replace(ready, memory=rest)
@@ -132,7 +133,7 @@ class EarlyStopping:
     def reconsider(self, ctx: Context, step: int) -> None:
         """Train on after `resume`, if the result may lack a member's data."""
         if self.newcomers(ctx):
-            self._record = StoppingState(self._record.aim, step=step, data=self._record.data)
+            self._record = StoppingState(self._record.goal, step=step, data=self._record.data)
             self.has_stopped = False
 
     def conclude(self, ctx: Context) -> list[Effect]:

@@ -1,12 +1,11 @@
 """A trainer's last score on all test data, which spares `export` a second test of the same weights.
 
-It lies beside the checkpoint, with digests of all that it depends on.
+It lies in `score_file.py`'s file, with digests of all that it depends on.
 """
 
 import hashlib
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +17,7 @@ from torch import Tensor, nn
 from p2ptrain import __version__
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED
-from p2ptrain.system import durable
-from p2ptrain.trainer import source_files
+from p2ptrain.trainer import score_file, source_files
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.evaluation import Evaluation
 from p2ptrain.trainer.export_files import storable
@@ -29,7 +27,6 @@ from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights import plain
 from p2ptrain.trainer.weights.vector import Vector
 
-FILE = "last-test"
 HASHED_AT_ONCE = 2**24
 
 
@@ -44,14 +41,13 @@ class LastTest(Struct, frozen=True):
 
 def read(folder: Path) -> LastTest | None:
     try:
-        return durable.read(folder / FILE, LastTest, msgspec.msgpack)
-    except OSError:
+        return msgspec.msgpack.decode(score_file.read(folder).test, type=LastTest)
+    except ValueError:
         return None
 
 
 def write(folder: Path, test: LastTest) -> None:
-    with suppress(OSError):  # the resource policy reports a full disk
-        durable.write(folder / FILE, msgspec.msgpack.encode(test))
+    score_file.write_test(folder, msgspec.msgpack.encode(test))
 
 
 def data_key(task: Task, cfg: Any, setup: Setup) -> str:

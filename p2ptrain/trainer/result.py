@@ -17,7 +17,7 @@ from torch import nn
 
 from p2ptrain.protocol.errors import ManifestError, P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.trainer import last_test, outline, scorecard_file, scoring, source_files
+from p2ptrain.trainer import last_test, outline, score_file, scoring, source_files
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
@@ -223,7 +223,7 @@ class TrainedModel:
             if stored.is_of(data, self.fingerprint, self.net, self.vector):
                 if not ((predicted := scoring.predicted_by(self.cfg)) and predicted.inputs):
                     return stored.found
-                if card := scorecard_file.read(folder, self.weights_hash()):
+                if card := score_file.card_of(folder, self.weights_hash()):
                     return stored.found.with_card(card)
         return self.measure(is_brief=True)
 

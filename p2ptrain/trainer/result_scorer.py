@@ -11,7 +11,7 @@ from torch import nn
 
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.scorecard import Scorecard
-from p2ptrain.trainer import at_home, scorecard_file, scoring
+from p2ptrain.trainer import at_home, score_file, scoring
 from p2ptrain.trainer.data.loader import Splits, split
 from p2ptrain.trainer.interruption import Interrupted
 from p2ptrain.trainer.process.messages import Setup
@@ -42,7 +42,7 @@ class ResultScorer:
             self._write(*scoring.scored(self._trainer.net, self._task, self._cfg, test, loss))
         elif math.isfinite(loss) and math.isfinite(found.answers):
             card = Scorecard(loss, len(test), answers=found.answers)
-            scorecard_file.write(Path(self._setup.checkpoint_folder), card, weights)
+            score_file.write_card(Path(self._setup.checkpoint_folder), card, weights)
 
     def compare(self, solved_alone: Callable[[], nn.Module] | None) -> None:
         """Add what this member's files alone give: a head from its own summary, or `Task.alone`."""
@@ -69,4 +69,4 @@ class ResultScorer:
 
     def _write(self, card: Scorecard, answers: Answers) -> None:
         self._scored = card, answers
-        scorecard_file.write(Path(self._setup.checkpoint_folder), card, self._weights)
+        score_file.write_card(Path(self._setup.checkpoint_folder), card, self._weights)

@@ -10,7 +10,8 @@ from safetensors.numpy import load_file
 
 from lab.daemon.helpers import until
 from p2ptrain.display.formatting import number
-from p2ptrain.home import outcome, result
+from p2ptrain.home import result
+from p2ptrain.home.result import outcome_of
 from tests.page.swarms import published, run, text
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
@@ -113,9 +114,7 @@ def test_a_visitor_gets_the_weights_and_the_score_of_a_lengthened_run(homes, ser
     link = published(founder, server)
 
     def kept(loss):
-        until(
-            lambda: (it := outcome.read(server.folder)) and it.is_kept and it.score.loss == loss, "not kept"
-        )
+        until(lambda: (it := outcome_of(server.folder)) and it.is_kept and it.score.loss == loss, "not kept")
         return exported(founder, tmp_path / "founder.safetensors")
 
     run(founder, "resume")
@@ -133,7 +132,7 @@ def test_a_visitor_gets_the_weights_and_the_score_of_a_lengthened_run(homes, ser
 
     # `join` tells of the new score, and then nobody is there to send the new weights.
     run(other, "join", link, "--yes")
-    assert outcome.read(other.folder).score.loss == second
+    assert outcome_of(other.folder).score.loss == second
     run(server, "stop")
     said = run(other, "export", "--as=state_dict", "-o", tmp_path / "old")
     assert "no member has answered" in said

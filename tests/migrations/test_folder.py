@@ -19,6 +19,7 @@ from p2ptrain.migrations import folder as migration
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.system import portable
 from tests.migrations.older_folders import contents, first_pair, first_server, unnumbered
+from tests.released.archives import unpack
 
 RELEASED = Path(__file__).parents[1] / "released"
 
@@ -154,13 +155,26 @@ def test_a_run_that_was_lengthened_is_not_settled(tmp_path):
     assert not migration.has_older_files(folder)
 
 
+def scored(place, _):
+    """Return a folder of 0.7.0 with a scorecard, an outcome and a download."""
+    unpack("d384a5a1-pictures", place)
+    (path,) = place.glob("founder/swarms/*")
+    shutil.copytree(path / "blobs", path / "fetched")
+    return SwarmFolder(path)
+
+
 class Killed(BaseException):
     pass
 
 
-@pytest.mark.parametrize("kind", ["pair", "server", "finished"])
+@pytest.mark.parametrize("kind", ["pair", "server", "finished", "scored"])
 def test_a_migration_that_is_killed_at_any_write_ends_the_same(kind, home, tmp_path, monkeypatch):
-    makers = {"pair": first_pair, "server": first_server, "finished": lambda place, _: finished(place)[0]}
+    makers = {
+        "pair": first_pair,
+        "server": first_server,
+        "finished": lambda place, _: finished(place)[0],
+        "scored": scored,
+    }
     folder = makers[kind](tmp_path, home)
     shutil.copytree(folder.path, tmp_path / "before")
     folder.migrate()

@@ -9,7 +9,7 @@ from lab.own_files import own_cache, write_pictures, write_story, write_table  #
 from p2ptrain.protocol.effects import Evaluate, Split
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks.pictures import answering
-from p2ptrain.trainer import last_test, result, scoring
+from p2ptrain.trainer import result, score_file, scoring
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
@@ -62,10 +62,10 @@ def test_other_weights_settings_or_data_are_tested_again(model, tmp_path):
     assert is_tested_again(model)
     model.setup = setup
 
-    stored = (tmp_path / last_test.FILE).read_bytes()
-    (tmp_path / last_test.FILE).write_bytes(stored[:-9])
+    stored = (tmp_path / score_file.FILE).read_bytes()
+    (tmp_path / score_file.FILE).write_bytes(stored[:-9])
     assert is_tested_again(model)
-    (tmp_path / last_test.FILE).write_bytes(stored)
+    (tmp_path / score_file.FILE).write_bytes(stored)
     assert not is_tested_again(model)
 
     if model.task.name == "digits":

@@ -9,7 +9,7 @@ import torch
 from p2ptrain.coordination.result import Result
 from p2ptrain.display import scorecard
 from p2ptrain.protocol.scorecard import Gain, Scorecard
-from p2ptrain.trainer import scorecard_file, scoring
+from p2ptrain.trainer import score_file, scoring
 from p2ptrain.trainer.scoring import Answers
 from p2ptrain.trainer.task import Predicted
 
@@ -72,19 +72,27 @@ def test_joining_has_helped_only_if_the_gain_is_beyond_chance(together, verdict)
 
 
 def test_a_scorecard_of_other_weights_or_a_damaged_one_is_not_shown(tmp_path):
-    scorecard_file.write(tmp_path, card := Scorecard(0.25, 10), "a1")
-    assert scorecard_file.read(tmp_path, "a1") == card
-    assert [scorecard_file.read(tmp_path, other) for other in ("b2", "", None)] == [None] * 3
-    (tmp_path / scorecard_file.FILE).write_text('{"loss": 0.25')
-    assert scorecard_file.read(tmp_path, "a1") is None
+    score_file.write_card(tmp_path, card := Scorecard(0.25, 10), "a1")
+    assert score_file.card_of(tmp_path, "a1") == card
+    assert [score_file.card_of(tmp_path, other) for other in ("b2", "", None)] == [None] * 3
+    (tmp_path / score_file.FILE).write_text('{"loss": 0.25')
+    assert score_file.card_of(tmp_path, "a1") is None
 
 
 def test_a_scorecard_without_a_hash_goes_only_with_a_test_without_one(tmp_path):
-    (tmp_path / scorecard_file.FILE).write_text('{"loss": 0.25, "examples": 10}')
+    score_file.write_card(tmp_path, Scorecard(0.25, 10), "")
     stored = Result.decode(msgspec.msgpack.encode({"test": [0.25], "tested": {"error": 0.1, "examples": 10}}))
-    assert scorecard_file.read(tmp_path, stored.tested_weights) == Scorecard(0.25, 10)
-    assert scorecard_file.read(tmp_path, "a1") is None
-    assert scorecard_file.read(tmp_path, Result().tested_weights) is None
+    assert score_file.card_of(tmp_path, stored.tested_weights) == Scorecard(0.25, 10)
+    assert score_file.card_of(tmp_path, "a1") is None
+    assert score_file.card_of(tmp_path, Result().tested_weights) is None
+
+
+def test_the_card_and_the_last_test_share_a_file_and_a_card_that_json_cannot_hold_is_left_out(tmp_path):
+    score_file.write_card(tmp_path, card := Scorecard(0.25, 10), "a1")
+    score_file.write_test(tmp_path, b"found")
+    assert score_file.card_of(tmp_path, "a1") == card
+    score_file.write_card(tmp_path, Scorecard(float("inf"), 10), "a1")
+    assert (score_file.card_of(tmp_path, "a1"), score_file.read(tmp_path).test) == (None, b"found")
 
 
 def test_a_classes_name_cannot_drive_the_terminal():

@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from lab.whole.public_swarm import PublicSwarm, check
-from p2ptrain.home import outcome, result
+from p2ptrain.home import result
+from p2ptrain.home.result import outcome_of
 from p2ptrain.net.trust.certificates import wall_clock
 
 STRATEGIES = [
@@ -34,7 +35,7 @@ def has_tested(computer):
 
 
 def kept_file(server):
-    ended = outcome.read(server.folder)
+    ended = outcome_of(server.folder)
     return ended and ended.is_kept and (server.folder.kept / ended.blob).read_bytes()
 
 
@@ -47,7 +48,7 @@ def test_the_server_has_the_result_of_a_founder_that_leaves_at_once(strategy):
         await swarm.founder.stop()
         record = result.read(swarm.founder.folder).result
         assert kept_file(server) == (swarm.founder.folder.blobs / record.settled_offer.blob).read_bytes()
-        assert outcome.read(server.folder).score.loss == record.test.loss
+        assert outcome_of(server.folder).score.loss == record.test.loss
 
     check(story)
 
@@ -55,11 +56,11 @@ def test_the_server_has_the_result_of_a_founder_that_leaves_at_once(strategy):
 def test_a_server_that_comes_after_the_end_gets_the_result():
     async def story(swarm: PublicSwarm) -> None:
         public = await swarm.found({}, steps=20)
-        await until(lambda: outcome.read(swarm.founder.folder), "it does not end")
-        ended = outcome.read(swarm.founder.folder)
+        await until(lambda: outcome_of(swarm.founder.folder), "it does not end")
+        ended = outcome_of(swarm.founder.folder)
         server = await swarm.enter(public, trains=False)
         await until(lambda: kept_file(server), "the server lacks the weights")
-        assert outcome.read(server.folder).score == ended.score
+        assert outcome_of(server.folder).score == ended.score
 
     check(story)
 
@@ -70,7 +71,7 @@ def test_an_outcome_outlasts_restarts_and_latecomers_but_not_a_new_goal():
         server = await swarm.enter(public, trains=False)
         await swarm.command(swarm.founder, lambda folder: delegate(folder, server))
         await until(lambda: kept_file(server), "the server lacks the weights")
-        public, ended = await swarm.invite(swarm.founder), outcome.read(server.folder)
+        public, ended = await swarm.invite(swarm.founder), outcome_of(server.folder)
         for one in (server, swarm.founder):
             await one.stop()
             one.start()
@@ -81,7 +82,7 @@ def test_an_outcome_outlasts_restarts_and_latecomers_but_not_a_new_goal():
             assert server.daemon._progress.overview().state == "ended"
             await asyncio.sleep(1)
         await asyncio.sleep(30)
-        assert outcome.read(server.folder) == outcome.read(latecomer.folder) == ended
+        assert outcome_of(server.folder) == outcome_of(latecomer.folder) == ended
 
         swarm.founder.start()
         await asyncio.sleep(10)

@@ -35,7 +35,7 @@ from p2ptrain.operations.tasks.loading import load_torch
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.scorecard import LEARNT, Scorecard
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer import scorecard_file
+from p2ptrain.trainer import score_file
 from p2ptrain.trainer.commands import Findings, commands_of
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.file_tasks import is_file_task
@@ -192,7 +192,7 @@ def _with_gain(folder: SwarmFolder, card: Scorecard, weights: str) -> Scorecard:
 
     The loss tells whether the member's files have changed since, and stands in for a card's missing hash.
     """
-    found = scorecard_file.read(folder.checkpoint, weights) or scorecard_file.read(folder.checkpoint, "")
+    found = score_file.card_of(folder.checkpoint, weights) or score_file.card_of(folder.checkpoint, "")
     if found is None or not math.isclose(found.loss, card.loss, rel_tol=SAME_LOSS):
         return card
     return replace(card, gain=found.gain)

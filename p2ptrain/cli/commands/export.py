@@ -14,8 +14,9 @@ from p2ptrain.cli.common.progress import waiting
 from p2ptrain.display import overview, scores
 from p2ptrain.display.formatting import number, percent
 from p2ptrain.display.progress import quality
-from p2ptrain.home import consent, outcome
+from p2ptrain.home import consent
 from p2ptrain.home.home import Home
+from p2ptrain.home.result import outcome_of
 from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.results.exporting import (
     at_stage,
@@ -180,7 +181,7 @@ def export(
         history["weights"] += f", {words}"
         swarms = None
     extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": count_trainers(home, folder)}
-    ended = outcome.read(folder) if is_borrowed else None
+    ended = outcome_of(folder) if is_borrowed else None
     measured_on = overview.measured_on(ended.score) if ended else "test data"
     samples = None if snapshot else samples_at(folder, result.step or 0)
     if form:

@@ -32,7 +32,7 @@ def history(
     from p2ptrain.home import result
     from p2ptrain.home.history import read, read_turns
     from p2ptrain.home.stages import PastStage
-    from p2ptrain.trainer import data_record, scorecard_file
+    from p2ptrain.trainer import data_record, score_file
 
     folder = find_swarm(home, swarm)
     if stage not in (None, folder.stage()):
@@ -59,7 +59,7 @@ def history(
             click.echo(f"result: {figures} on {data}")
         if points and (metrics := scores.metrics_in(points[-1])):
             click.echo(f"on held-out data: {scores.own_metrics(metrics)}")
-        card = scorecard_file.read(folder.checkpoint, stored.result.tested_weights if stored else None)
+        card = score_file.card_of(folder.checkpoint, stored.result.tested_weights if stored else None)
         for caveat in data_record.caveats(folder.checkpoint, card):
             warn(caveat)
         say("LOSS and ACCURACY are on held-out data, shown when new; ↑, ↓ and ROUNDS reset at each start")

@@ -29,9 +29,9 @@ from p2ptrain.daemon.public.owners import ensure_succession, is_owner
 from p2ptrain.display import overview
 from p2ptrain.display.formatting import table
 from p2ptrain.display.invites import data_note, draw_qr, export_command, join_command, secure, width
-from p2ptrain.home import outcome
 from p2ptrain.home.config import Config
 from p2ptrain.home.home import Home, modules_of
+from p2ptrain.home.result import outcome_of
 from p2ptrain.home.swarms import SwarmFolder, own_identity
 from p2ptrain.net.addresses import Address, ip_version, is_public
 from p2ptrain.net.admission.invite import Invite
@@ -215,7 +215,7 @@ def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -
     profile = state.profile or Profile()
     page = link_of(profile, invite)
     link = secure(page)
-    view = overview_of(manifest, Account(), outcome.read(folder))
+    view = overview_of(manifest, Account(), outcome_of(folder))
     data = data_note(shares_data=manifest.shares_data, needs_files=manifest.needs_files)
     how = f"Join. You will see what it takes before you agree. {data}".rstrip()
     command = join_command(link or invite.encode(), needs_files=manifest.needs_files)

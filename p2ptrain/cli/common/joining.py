@@ -14,9 +14,10 @@ from p2ptrain.cli.common.output import say, warn
 from p2ptrain.control.api import Account, Status
 from p2ptrain.coordination.result import has_common_model
 from p2ptrain.display import brevity, overview
-from p2ptrain.home import consent, damage, outcome
+from p2ptrain.home import consent, damage
 from p2ptrain.home.config import Config, load_config
 from p2ptrain.home.home import Home, modules_of, untrusted_module_error
+from p2ptrain.home.result import ResultFile
 from p2ptrain.home.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.migrations.state import openings
@@ -317,7 +318,7 @@ def save_membership(
 
     folder = Swarms(home.swarms).add(welcome, new_seed(), furnish)
     if ended := outcome_in(welcome):
-        outcome.store(folder, ended)
+        ResultFile(folder).note(ended)
     replacing.refresh(home, folder)
     allow_swarms_import(folder)
     damage.take_inventory(folder)

@@ -18,7 +18,7 @@ from p2ptrain.daemon.reporting.run_status.outcome import INVITED, TRUSTED, VISIT
 from p2ptrain.daemon.reporting.run_status.own_outcome import OwnOutcome
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.home import kept, snapshots
-from p2ptrain.home import outcome as home_outcome
+from p2ptrain.home import result as home_result
 from p2ptrain.home.result import ResultFile
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.node.lifecycle import State
@@ -49,6 +49,7 @@ class OutcomeExchange:
 
     def __init__(self, parts: Components, file: ResultFile, background: Background) -> None:
         self._parts = parts
+        self._file = file
         self._node = parts.driver.node
         self._transport = parts.network.transport
         self._background = background
@@ -56,7 +57,7 @@ class OutcomeExchange:
         self._state = parts.network.manager.state
         self._manifest = parts.folder.manifest()
         self._own = OwnOutcome(parts, file)
-        parts.progress.outcome = home_outcome.read(parts.folder)
+        parts.progress.outcome = home_result.outcome_of(parts.folder)
         self._offers = Offers(self._rank, parts.progress.outcome)
         self._rollbacks = (-1, 0)
         self._occasion: object = None
@@ -127,7 +128,7 @@ class OutcomeExchange:
             outcome = replace(outcome, is_kept=self._has_all(outcome))
         if outcome != parts.progress.outcome:
             parts.progress.outcome = outcome
-            home_outcome.store(parts.folder, outcome)
+            self._file.note(outcome)
 
     def _replaces(self, own: Outcome, other: Outcome) -> bool:
         found = attrgetter("blob", "weights", "score", "caveats")
@@ -143,7 +144,7 @@ class OutcomeExchange:
         if (count := self._node.context.shared_state.rollbacks) != self._rollbacks[0]:
             self._rollbacks = count, snapshots.read(self._parts.folder).count
         is_undone = outcome.rollbacks < self._rollbacks[1]
-        return home_outcome.is_for(outcome, self._manifest, self._stage) and not is_undone
+        return home_result.is_for(outcome, self._manifest, self._stage) and not is_undone
 
     # -- a member --------------------------------------------------------------------------------------
 

@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Literal
 
+from msgspec.structs import replace
+
 from p2ptrain.control.result import FetchState
 from p2ptrain.coordination.result import goal_digest
 from p2ptrain.coordination.shared_state import SNAPSHOT_WANTED
@@ -231,8 +233,9 @@ class ResultExchange:
             one for one in dict.fromkeys([peer, *self._node.bootstraps]) if one in self._transport.connected
         ]
         name = parts.network.name_of(short(peer))
-        own, goal = self._file.stored.result.settled_offer, home_result.goal_of(parts.folder)
-        fetched = Fetched(held, name, wall_clock().timestamp(), goal, instead_of=own.blob if own else "")
+        own = self._file.stored.result.settled_offer
+        held = replace(held, goal=held.goal or goal_digest(parts.folder.manifest()))
+        fetched = Fetched(held, name, wall_clock().timestamp(), instead_of=own.blob if own else "")
         try:
             kept.store_offered(parts.folder, fetched)  # first, so that a second try finds the parts
             parts.network.keeper.store.delete_unused()

@@ -27,8 +27,8 @@ from p2ptrain.daemon.peers.server_search import ServerSearch
 from p2ptrain.daemon.peers.versions import VersionWatch
 from p2ptrain.daemon.public.servers import ServerConnector
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.home import outcome
 from p2ptrain.home.config import LimitSettings, NetworkSettings
+from p2ptrain.home.result import outcome_of
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local, is_wildcard
 from p2ptrain.net.admission.invite import EntryPoint
@@ -116,7 +116,7 @@ class SwarmNetwork:
         self._join_server = JoinServer(
             None, identity.peer, record.manifest, record.manifest_signature, self._introductions
         )
-        self._join_server.outcome = lambda: outcome.read(folder)
+        self._join_server.outcome = lambda: outcome_of(folder)
         self.pace: Callable[[], Pace | None] = lambda: None
         self._join_server.pace = lambda: self.pace()
         self.join_requests = JoinApproval(identity.peer, folder, self._join_server, self.is_refused)

@@ -35,7 +35,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import Seconds, clean, peer_from_text
 from p2ptrain.system import durable
-from p2ptrain.trainer import data_record, scorecard_file
+from p2ptrain.trainer import data_record, score_file
 from p2ptrain.trainer import token_bytes as trainer_token_bytes
 from p2ptrain.trainer.process.messages import SampleRequest
 
@@ -151,7 +151,7 @@ class ProgressTracker:
     def caveats(self) -> tuple[str, ...]:
         """The kinds of the caveats on this member's scores."""
         folder = self._file.with_name("checkpoint")
-        card = scorecard_file.read(folder, self._node.context.result.tested_weights)
+        card = score_file.card_of(folder, self._node.context.result.tested_weights)
         return kinds_of(data_record.caveats(folder, card))
 
     def overview(self, progress: Progress | None = None) -> Overview:

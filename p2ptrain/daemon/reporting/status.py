@@ -41,7 +41,7 @@ from p2ptrain.net.event_loop import loop_time
 from p2ptrain.node.lifecycle import NodeView, PeerView, State
 from p2ptrain.protocol.messages import MISMATCHES
 from p2ptrain.protocol.types import PeerId, peer_text, plural
-from p2ptrain.trainer import data_record, scorecard_file
+from p2ptrain.trainer import data_record, score_file
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -104,7 +104,7 @@ class StatusReporter:
         warnings += (parts.shards.warning, parts.trainer.data_warning, *parts.trainer.slowed)
         warnings += tuple(self.summaries.warnings() if self.summaries else ())
         warnings = (*(f"{one.seen}; {one.repair}" for one in self.troubles()), *warnings)
-        card = scorecard_file.read(parts.folder.checkpoint, parts.driver.node.context.result.tested_weights)
+        card = score_file.card_of(parts.folder.checkpoint, parts.driver.node.context.result.tested_weights)
         return Status(
             schema=SCHEMA,
             version=__version__,

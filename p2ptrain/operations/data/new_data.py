@@ -1,5 +1,6 @@
 """Sees to it that files which are added after the end of a run are trained on."""
 
+from p2ptrain.coordination.result import goal_digest
 from p2ptrain.home import result
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import SwarmFolder
@@ -14,11 +15,8 @@ def train_on(home: Home, folder: SwarmFolder) -> None:
     if not (manifest.steps or manifest.tokens) or not result.has_ended(folder):
         return
     stored = result.read(folder)
-    if stored is not None and stored.goal not in (
-        "",
-        result.goal_of(folder),
-    ):  # it has been lengthened since
-        return
+    if stored is not None and stored.goal not in ("", goal_digest(manifest).hex()):
+        return  # it has been lengthened since
     first = read_manifest(folder.stage_manifest())
     name = "steps" if manifest.steps else "tokens"
     so_far: int = getattr(manifest, name)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from p2ptrain import __version__
 from p2ptrain.control.overview import Outcome
-from p2ptrain.home import outcome
 from p2ptrain.home.home import Home
+from p2ptrain.home.result import outcome_of
 from p2ptrain.operations.frontend import status_line_hidden
 from p2ptrain.operations.outputs import likeness, receipts
 from p2ptrain.operations.outputs.guard import Outputs
@@ -112,7 +112,7 @@ def swarms_test(folder: SwarmFolder, weights: str) -> Evaluation | None:
     """Return what the swarm has measured on its result, if that is the weights of this hash."""
     from p2ptrain.trainer.evaluation import Evaluation
 
-    ended = outcome.read(folder)
+    ended = outcome_of(folder)
     if ended is None or not (ended.weights == weights if ended.weights else _has_fetched(folder, ended)):
         return None
     score = ended.score

@@ -3,9 +3,10 @@
 from typing import TYPE_CHECKING
 
 from p2ptrain.coordination.result import Result, has_common_model
-from p2ptrain.home import kept, outcome, result
+from p2ptrain.home import kept, result
 from p2ptrain.home.home import Home
 from p2ptrain.home.kept import Fetched
+from p2ptrain.home.result import outcome_of
 from p2ptrain.home.stages import PastStage
 from p2ptrain.operations.frontend import warn
 from p2ptrain.operations.home import daemon_status
@@ -36,7 +37,7 @@ def is_about_to_train(home: Home, folder: SwarmFolder) -> bool:
 
 def weights(folder: SwarmFolder) -> Fetched | None:
     """Return what a visitor has fetched, unless the members' summaries here make a model of more members."""
-    manifest, ended = folder.manifest(), outcome.read(folder)
+    manifest, ended = folder.manifest(), outcome_of(folder)
     fetched = result.accepted(folder, Result())
     if fetched is None or not manifest.summaries:
         return fetched

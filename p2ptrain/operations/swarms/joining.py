@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from p2ptrain.control.api import Status
 from p2ptrain.control.overview import Outcome
 from p2ptrain.home.home import Home
-from p2ptrain.home.outcome import is_for
+from p2ptrain.home.result import is_for
 from p2ptrain.home.swarms import SwarmFolder, Swarms, as_decided
 from p2ptrain.migrations.manifest import of_stage, read_manifest
 from p2ptrain.net.addresses import Address, is_dialable

@@ -51,7 +51,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.scorecard import Scorecard
 from p2ptrain.protocol.types import plural
-from p2ptrain.trainer import data_record, file_tasks, scorecard_file
+from p2ptrain.trainer import data_record, file_tasks, score_file
 from p2ptrain.trainer import token_bytes as trainer_token_bytes
 
 PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")
@@ -327,7 +327,7 @@ def collect_metadata(folder: SwarmFolder, status: Status | None, own: PeerActivi
     manifest = folder.manifest()
     names = {peer.peer: peer.name for peer in status.node.peers} if status else {}
     stored = result.read(folder)
-    card = scorecard_file.read(folder.checkpoint, stored.result.tested_weights if stored else None)
+    card = score_file.card_of(folder.checkpoint, stored.result.tested_weights if stored else None)
     environment = {
         "parameters": f"{status.node.parameters:,}" if status and status.node.parameters else "",
         "swarm": folder.swarm.hex(),
