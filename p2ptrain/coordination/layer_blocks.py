@@ -146,6 +146,7 @@ class BlockMerge:
 
     Attributes:
         parts: the updates merged so far.
+        before: the base's loss.
         verdict: None until decided.
         is_lost: the weights are gone, so no verdict will follow.
     """
@@ -165,7 +166,7 @@ class BlockMerge:
         self.is_lost = self.is_judging = False
         self._name, self._layers, self._base = name, layers, base
         self._search, self._examples, self._tolerance = search, examples, tolerance
-        self._before = base.loss
+        self.before = base.loss
         self._weights = [0] * len(layers)
         self._shares: tuple[float, ...] = ()
         self._alone: dict[int, float] = {}
@@ -217,23 +218,23 @@ class BlockMerge:
         between = [
             Combine(tag, LINE[share], ((1 - share, BASE), (share, JOINT))) for share in shares if share < 1
         ]
-        before = (BASE,) if math.isinf(self._before) else ()
+        before = (BASE,) if math.isinf(self.before) else ()
         refs = (*before, *(LINE[share] for share in shares))
         return [*between, Evaluate(tag, refs, examples_max=self._examples)]
 
     def _on_line(self, event: Evaluated) -> list[Effect]:
         found = list(zip(event.losses, event.errors, strict=True))
         if len(found) == len(self._shares) + 1:
-            self._before, _ = found.pop(0)
+            self.before, _ = found.pop(0)
         if len(found) != len(self._shares):
             return []
         # The lowest loss is nearly always at a short step, which sheds noise but also most of the progress.
         for (loss, error), share in zip(found, self._shares, strict=True):
-            if math.isfinite(loss) and loss <= self._before + error:
+            if math.isfinite(loss) and loss <= self.before + error:
                 return self._decide(share, loss)
         tried = [(loss, share) for (loss, _), share in zip(found, self._shares, strict=True)]
         loss, share = min((one for one in tried if math.isfinite(one[0])), default=(math.inf, 0.0))
-        base_is_broken = not math.isfinite(self._before) and loss < math.inf
+        base_is_broken = not math.isfinite(self.before) and loss < math.inf
         if loss <= self._limit(found[0][1]) or base_is_broken:
             return self._decide(share, loss)
         if not self._tried_alone:
@@ -241,10 +242,10 @@ class BlockMerge:
             return self._try_alone()
         if len(self._shares) < len(LINE):
             return self._evaluate(tuple(LINE))
-        return self._decide(0.0, self._before)
+        return self._decide(0.0, self.before)
 
     def _limit(self, error: float) -> float:
-        return claim_limit(self._before, self._tolerance, error if math.isfinite(error) else 0.0)
+        return claim_limit(self.before, self._tolerance, error if math.isfinite(error) else 0.0)
 
     def _decide(self, share: float, loss: float) -> list[Effect]:
         self.verdict = MergeResult(share, loss, tuple(self._false_claims))
@@ -261,7 +262,7 @@ class BlockMerge:
                 copy_to(tag, ALONE, part.offer.blob, ranges_of(self._layers, part.block)),
                 Evaluate(tag, (ALONE,), examples_max=self._examples),
             ]
-        return effects or self._decide(0.0, self._before)
+        return effects or self._decide(0.0, self.before)
 
     def _on_alone(self, number: int, event: Evaluated | LearnFailed) -> list[Effect]:
         is_malformed = isinstance(event, Evaluated) and len(event.losses) != 1
@@ -279,7 +280,7 @@ class BlockMerge:
     def _merge_good(self) -> list[Effect]:
         good = [part for number, part in enumerate(self.parts) if self._alone[number] < math.inf]
         if not good:
-            return self._decide(0.0, self._before)
+            return self._decide(0.0, self.before)
         self._weights = [0] * len(self._layers)
         effects: list[Effect] = [self._copy(JOINT, BASE)]
         for part in good:

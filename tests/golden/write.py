@@ -5,6 +5,7 @@
 
 from pathlib import Path
 
+from p2ptrain.coordination.terms.plans import Elsewhere
 from p2ptrain.node.strategies import load
 from p2ptrain.protocol.messages import (
     Candidate,
@@ -43,9 +44,9 @@ from p2ptrain.strategies.federated.protocol import Columns, Forwarding, Known, T
 from p2ptrain.strategies.gossip.race.team import Entry as RaceEntry
 from p2ptrain.strategies.gossip.race.team import RaceRank
 from p2ptrain.strategies.gossip.strategy import Answer, Busy, Receipt, Swap
-from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
+from p2ptrain.strategies.layerwise import protocol as layerwise
 from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers, ShardBlob, Silent
-from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round
+from p2ptrain.strategies.pipeline.protocol import Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Chain, Met
 
@@ -212,11 +213,12 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         ),
     },
     "layerwise": {
-        "layerwise-lead": Lead(2),
-        "layerwise-here": Here(2, 17, 850, Offer(BLOB, 407_080, 0.25)),
-        "layerwise-here-shortest": Here(0, 0, 0),
-        "layerwise-assign": Assign(2, 17, BLOB, 407_080, 0.25, 2, 4, 16),
-        "layerwise-result": Result(2, 17, BLOB, 2, 4, BLOB, 203_540, 0.25, 16, 1.5, 834),
+        "layerwise-round": layerwise.Round(2, 17, BLOB, 407_080, 0.25, (layerwise.Job(AUTHOR, (2, 4), 16),)),
+        "layerwise-ready": layerwise.Ready(
+            2, 17, 834, BLOB, 407_080, layerwise.Result(BLOB, 203_540, 0.25, 16, 1.5)
+        ),
+        "layerwise-ready-shortest": layerwise.Ready(0),
+        "layerwise-elsewhere": Elsewhere(3, AUTHOR),
     },
     "pipeline": {
         "pipeline-round": Round(

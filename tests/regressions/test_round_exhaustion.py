@@ -12,7 +12,7 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.strategies.layerwise.protocol import Assign, Result
+from p2ptrain.strategies.layerwise import protocol as layerwise
 from p2ptrain.strategies.pipeline.protocol import Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from tests.strategy_helpers import Observed
@@ -31,12 +31,18 @@ def plan(term: int, blob: BlobId, them: SimSwarm) -> Message:
     return Round(term, LAST, blob, 64, (Pipeline(10, places),))
 
 
-def assign(term: int, blob: BlobId, _: SimSwarm) -> Message:
-    return Assign(term, LAST, blob, 64, 1.0, 0, 1, 10)
+def jobs(term: int, blob: BlobId, them: SimSwarm) -> Message:
+    return layerwise.Round(
+        term, LAST, blob, 64, 1.0, tuple(layerwise.Job(one.peer, (0, 1), 10) for one in them.hosts)
+    )
+
+
+def idle(term: int, _: BlobId, __: SimSwarm) -> Message:
+    return layerwise.Ready(term, LAST, 10)
 
 
 @pytest.mark.parametrize(
-    ("strategy", "forge"), [("pipeline", ready), ("pipeline", plan), ("layerwise", assign)]
+    ("strategy", "forge"), [("pipeline", ready), ("pipeline", plan), ("layerwise", idle), ("layerwise", jobs)]
 )
 def test_rounds_cannot_be_used_up(strategy: str, forge: Callable[[int, BlobId, SimSwarm], Message]) -> None:
     them = SimSwarm(scenario(strategy, peers=4, steps=200))
@@ -71,10 +77,15 @@ def test_a_newcomer_catches_up_with_round_numbers_beyond_the_limit(
     late = them.hosts[-1]
     late.crash()
     them.world.run(60.0)
-    missed = them.sent(Assign, Round)[-1].message.round
+    missed = them.sent(layerwise.Round, Round)[-1].message.round
     assert missed > 9
     late.start()
     them.world.run(120.0)
     assert (
-        max(one.message.round for one in them.sent(Ready, Result, Assign, Round) if one.host is late) > missed
+        max(
+            one.message.round
+            for one in them.sent(Ready, Round, layerwise.Ready, layerwise.Round)
+            if one.host is late
+        )
+        > missed
     )

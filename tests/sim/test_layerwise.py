@@ -13,7 +13,7 @@ from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import LAYERS, ToyBlobs, ToyLearner
-from p2ptrain.strategies.layerwise.protocol import Assign, Result
+from p2ptrain.strategies.layerwise.protocol import Ready, Round
 from tests.strategy_helpers import activity, events, partition, vector
 
 STEP_S = 0.2
@@ -61,18 +61,16 @@ def joins(them: SimSwarm) -> list[int]:
 
 def test_workers_start_from_the_same_weights_and_split_the_layers() -> None:
     them = swarm(4, turns=2)
-    assigned = sent(them, Assign)
+    assigned = sent(them, Round)
     assert them.finish()
-    rounds = defaultdict(list)
-    for _, _, _, assign in assigned:
-        if assign.steps:
-            rounds[assign.round].append(assign)
+    rounds = defaultdict(set)
+    for _, _, _, plan in assigned:
+        if plan.jobs:
+            rounds[plan.round].add(plan)
     assert len(rounds) >= 10
-    for told in rounds.values():
-        assert len({assign.blob for assign in told}) == 1
-        blocks = {(assign.begin, assign.end) for assign in told}
-        layers = [layer for begin, end in blocks for layer in range(begin, end)]
-        assert len(layers) == len(set(layers)) == 3, "one of four is the coordinator's own"
+    for (plan,) in rounds.values():
+        layers = [layer for job in plan.jobs for layer in range(*job.block)]
+        assert sorted(layers) == [0, 1, 2, 3]
 
 
 def test_no_merge_exceeds_the_tolerance() -> None:
@@ -86,7 +84,7 @@ def test_no_merge_exceeds_the_tolerance() -> None:
 def test_a_missing_block_keeps_its_values() -> None:
     """One of four dies in the middle of a round."""
     them = swarm(4)
-    assigned = sent(them, Assign)
+    assigned = sent(them, Round)
     them.world.run(12.0)
     known = len(assigned)
     while len(assigned) < known + 3:
@@ -95,10 +93,10 @@ def test_a_missing_block_keeps_its_values() -> None:
     victim = them.world.hosts[to]
     victim.crash()
     them.world.run(60.0)
-    after = next(assign for _, _, _, assign in assigned if assign.round == last.round + 1)
-    old, new = (vector(victim.learner, assign.blob) for assign in (last, after))
+    after = next(plan for _, _, _, plan in assigned if plan.round == last.round + 1)
+    old, new = (vector(victim.learner, plan.base) for plan in (last, after))
     kept = [at for at in range(len(LAYERS)) if old[2 * at : 2 * at + 2] == new[2 * at : 2 * at + 2]]
-    assert kept == list(range(last.begin, last.end))
+    assert kept == list(range(*last.job_of(to).block))
     assert them.finish()
     assert events(them, "joined")[-1]["covered"] == 1.0, "another peer took over its block"
 
@@ -106,12 +104,12 @@ def test_a_missing_block_keeps_its_values() -> None:
 def test_a_slow_worker_takes_fewer_steps_and_is_in_time() -> None:
     them = swarm(4, seed=2, faults=Faults(slow=0.3))
     slow = next(host.peer for host in them.hosts if host.step_s > STEP_S)
-    assigned, results = sent(them, Assign), sent(them, Result)
+    assigned, results = sent(them, Round), sent(them, Ready)
     assert them.finish()
-    mine = [message.steps for _, _, to, message in assigned if to == slow]
-    others = [message.steps for _, _, to, message in assigned if to != slow and message.steps]
+    jobs = [job for *_, plan in assigned for job in plan.jobs]
+    mine, others = ([job.steps for job in jobs if (job.peer == slow) == wanted] for wanted in (True, False))
     assert min(step for step in mine if step) < 0.2 * max(others)
-    rounds = {message.round for _, host, _, message in results if host.peer == slow}
+    rounds = {message.round for _, host, _, message in results if host.peer == slow and message.result}
     assert len(rounds) > 10
 
 
@@ -130,7 +128,7 @@ def test_local_losses_are_faster_than_full_training() -> None:
 
 def test_rotation_shows_all_data_to_all_layers(monkeypatch) -> None:
     """Each peer has one layer and its own bias."""
-    monkeypatch.setattr("p2ptrain.strategies.layerwise.rounds.REPLICAS", 1)
+    monkeypatch.setattr("p2ptrain.strategies.layerwise.coordinator.REPLICAS", 1)
 
     def loss(turns: int) -> float:
         swarms = [swarm(4, seed, turns=turns) for seed in SEEDS]
@@ -191,7 +189,7 @@ def test_a_single_layer_model_is_trained_whole_and_averaged() -> None:
 def test_a_new_coordinator_keeps_the_trained_blocks() -> None:
     """It dies after receiving all results, so only its own is lost."""
     them = swarm(4)
-    results = sent(them, Result)
+    results = sent(them, Ready)
     them.world.run(12.0)
     (first,) = coordinators(them)
     number = results[-1][3].round
@@ -203,7 +201,7 @@ def test_a_new_coordinator_keeps_the_trained_blocks() -> None:
     assert [join["parts"] for join in joined] == [3]
     assert joined[0]["covered"] == 0.75
     trained = [result for _, host, _, result in results if result.round == number + 1]
-    assert len({result.blob for result in trained}) == 3, "no block was retrained"
+    assert len({ready.result.blob for ready in trained}) == 3, "no block was retrained"
 
 
 def test_a_coordinator_with_a_false_claim_is_replaced() -> None:
@@ -228,6 +226,16 @@ def test_one_coordinator_remains_after_a_partition() -> None:
     partition(them, [])
     world.run(80.0)
     assert len(coordinators(them)) == 1
+    assert them.finish()
+
+
+def test_in_a_swarm_too_large_for_one_plan_members_take_turns(monkeypatch) -> None:
+    monkeypatch.setattr("p2ptrain.strategies.layerwise.coordinator.JOBS_MAX", 3)
+    them = swarm(5)
+    plans = sent(them, Round)
+    them.world.run(30.0)
+    assert {len(plan.jobs) for *_, plan in plans} == {3}
+    assert all(host.learner.step for host in them.hosts)
     assert them.finish()
 
 

@@ -81,6 +81,9 @@ class Barrier:
     def has_answered(self, peer: PeerId) -> bool:
         return peer in self._answered
 
+    def awaits(self, peer: PeerId) -> bool:
+        return peer in self._awaited and peer not in self._answered
+
     @property
     def pending(self) -> list[PeerId]:
         """The round's members that have not replied, also those that are absent."""

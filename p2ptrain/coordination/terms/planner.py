@@ -11,13 +11,10 @@ from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import Cooldown
 from p2ptrain.coordination.global_weights import RoundWeights
 from p2ptrain.coordination.layer_blocks import BlockConfig
-from p2ptrain.coordination.terms.failover import is_gathering
-from p2ptrain.coordination.terms.recovery import Recovery
+from p2ptrain.coordination.terms.failover import Failover, is_gathering
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import PeerId, Seconds
-
-BASE = "lead:base"
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
 
 class Planner[Plan: Any, Report: Any](ABC):
@@ -35,7 +32,9 @@ class Planner[Plan: Any, Report: Any](ABC):
         self._term, self._since, self._ask_again_s = term, now, config.ask_again_s
         self._ready: dict[PeerId, Report] = {}
         self._base: Offer | None = None
-        self._recovery, self._cooldown = Recovery(config, self._on_found, self._resign), Cooldown()
+        self._examples, self._cooldown = config.examples, Cooldown()
+        self._failover: Failover | None = None
+        self._refused: set[BlobId] = set()
 
     @abstractmethod
     def go_on(self, ctx: Context) -> list[Effect]:
@@ -71,15 +70,19 @@ class Planner[Plan: Any, Report: Any](ABC):
         return [*effects, *self._count(ctx, sender, ready), *self.go_on(ctx)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        if not self._recovery.is_busy:
+        if (failover := self._failover) is None:
             return self._handle(ctx, event)
-        effects = self._recovery.handle(ctx, event)
-        return effects if self._recovery.is_busy else self.go_on(ctx)
+        effects = failover.handle(event)
+        self.cannot_write |= failover.has_failed
+        if failover.found is None:
+            return effects
+        self._failover, self._base = None, failover.found
+        return self.go_on(ctx)
 
     def roll_back(self, ctx: Context, best: Offer | None) -> None:
         """Discard this round's bad weights, and start the next from the best checkpoint."""
         if self._base is not None:
-            self._recovery.refuse(self._base.blob)
+            self._refused.add(self._base.blob)
         self._base = ctx.held(best)
 
     def _prepare(self, ctx: Context) -> list[Effect]:
@@ -89,7 +92,10 @@ class Planner[Plan: Any, Report: Any](ABC):
             return []
         if self._base is not None:
             return self._begin(ctx)
-        return [] if self._recovery.is_busy else self._recovery.choose(ctx, BASE, self._reported())
+        if self._failover is not None:
+            return []
+        self._failover = Failover(self._reported(ctx), self._examples)
+        return self._failover.try_next(ctx)
 
     def _on_empty_round(self, ctx: Context) -> None:
         """Nobody has delivered, perhaps because another coordinator has made newer weights."""
@@ -100,15 +106,9 @@ class Planner[Plan: Any, Report: Any](ABC):
         self._base = self._base if keeps_base else None
         self._cooldown.begin(ctx.now, self._ask_again_s)
 
-    def _reported(self) -> dict[PeerId, RoundWeights]:
+    def _reported(self, ctx: Context) -> dict[PeerId, RoundWeights]:
         return {
             peer: RoundWeights(ready.round, offer)
             for peer, ready in self._ready.items()
-            if (offer := offered(ready.base, ready.base_bytes, math.inf))
+            if (offer := offered(ready.base, ready.base_bytes, math.inf)) and offer.blob not in self._refused
         }
-
-    def _on_found(self, weights: RoundWeights) -> None:
-        self._base = weights.offer
-
-    def _resign(self) -> None:
-        self.cannot_write = True

@@ -12,11 +12,18 @@ from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.coordination.terms.planner import Planner
 from p2ptrain.protocol.effects import Effect, Send
-from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.messages import Message, Natural, Offer, PeerName
 from p2ptrain.protocol.types import PeerId, Seconds
 
 TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
+
+
+class Elsewhere(Message, frozen=True):
+    """Redirects the recipient to the coordinator of a later term."""
+
+    term: Natural
+    holder: PeerName
 
 
 class PlanLink[Plan: Any, Report: Any](ABC):
@@ -26,10 +33,10 @@ class PlanLink[Plan: Any, Report: Any](ABC):
     coordinator: set while this node coordinates.
     """
 
-    def __init__(self, own: Report) -> None:
+    def __init__(self, own: Report, patience: Patience | None = None) -> None:
         self.plan: Plan | None = None
         self.coordinator: Planner[Plan, Report] | None = None
-        self.election = Leadership(Patience(TIMEOUT_S), self._step_down)
+        self.election = Leadership(patience or Patience(TIMEOUT_S), self._step_down)
         self.election.take_over = self._take_over
         self._own = own
 
@@ -38,9 +45,6 @@ class PlanLink[Plan: Any, Report: Any](ABC):
 
     @abstractmethod
     def without_work(self, plan: Plan) -> Plan: ...
-
-    @abstractmethod
-    def redirect(self, term: int, holder: PeerId) -> Message: ...
 
     @property
     def _round(self) -> int:
@@ -118,9 +122,9 @@ class PlanLink[Plan: Any, Report: Any](ABC):
         holder = self.election.holder
         if holder == sender or ready.term >= self.election.term:
             return effects
-        return [*effects, Send(sender, self.redirect(self.election.term, holder))]
+        return [*effects, Send(sender, Elsewhere(self.election.term, holder))]
 
-    def on_elsewhere(self, ctx: Context, sender: PeerId, elsewhere: Any) -> bool:
+    def on_elsewhere(self, ctx: Context, sender: PeerId, elsewhere: Elsewhere) -> bool:
         """Follow a redirect, and return whether the coordinator changed."""
         is_news = ctx.trusts(sender) and elsewhere.term > self.election.term
         return is_news and self.election.on_hint(ctx, elsewhere.holder, elsewhere.term)

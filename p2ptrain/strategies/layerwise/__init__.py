@@ -9,8 +9,8 @@ In `local` mode a block minimises its own loss through an auxiliary head. Later 
 which makes rounds shorter than full training. In `global` mode it minimises the whole model's loss with the
 other layers frozen, and a line search picks the step size.
 
-The coordinator is elected (coordination/terms/). A new one asks all peers for the newest weights
-and resumes from them, keeping the blocks already trained. A lone peer trains the whole model.
+The coordinator is elected (coordination/terms/). One message states a whole round, so a new one can finish
+it with the blocks already trained. A lone peer trains the whole model.
 
 Sources: parallel layers, Zykina and Sharun 2025; local losses, Belilovsky 2020 and Nokland 2019.
 """

@@ -3,14 +3,20 @@
 from enum import StrEnum
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
-from p2ptrain.coordination.layer_blocks import BlockConfig
+from p2ptrain.coordination.layer_blocks import BlockConfig, is_block
 from p2ptrain.coordination.setting_types import Share
-from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
+from p2ptrain.protocol.inputs import Layer
+from p2ptrain.protocol.limits import BLOB_BYTES_MAX
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, PeerName
+from p2ptrain.protocol.types import PeerId
 
 STEPS_MIN, STEPS_MAX = 16, 64
 """The bounds of an automatic round length (measured)."""
+
+JOBS_MAX = 1024
+"""So many jobs fit into a message. In a larger swarm, members take turns."""
 
 LEFT_MAX = 2**31
 """Stands for the remaining steps of a run without a planned length."""
@@ -44,69 +50,59 @@ class Config(BlockConfig, frozen=True, kw_only=True):
     quorum: Share = 0.75
 
 
-class Lead(Message, frozen=True):
-    """The sender coordinates this term and requests the recipient's newest weights."""
+class Job(Struct, frozen=True, array_like=True):
+    """A member's layers, as a half-open range, and its steps."""
 
-    term: Natural
-
-
-class Here(Message, frozen=True):
-    """The sender is idle and reports its newest global weights.
-
-    term: the term of the coordinator addressed.
-    round: the round that starts from these weights; meaningless without `newest`.
-    left: the sender's remaining steps.
-    newest: the weights, with the loss that the sender measured.
-    """
-
-    term: Natural
-    round: Natural
-    left: Natural
-    newest: Offer | None = None
-
-
-class Assign(Message, frozen=True):
-    """Asks a worker to train a block of layers from the global weights.
-
-    term: the coordinator's term.
-    round: counts merges.
-    blob, size_bytes: the global weights, held by the sender.
-    loss: their loss, as measured by the sender.
-    begin, end: the layers, as a half-open range.
-    steps: the steps to take; 0 means that these are the final weights.
-    """
-
-    term: Natural
-    round: Natural
-    blob: BlobName
-    size_bytes: BlobBytes
-    loss: Number
-    begin: Natural
-    end: Natural
+    peer: PeerName
+    block: tuple[Natural, Natural]
     steps: Natural
 
+    def fits(self, layers: tuple[Layer, ...]) -> bool:
+        return is_block(self.block, layers)
 
-class Result(Message, frozen=True):
-    """A worker's trained block.
 
-    term: the term of the coordinator addressed.
-    round, base: the round and the weights that training started from.
-    begin, end: the layers, as a half-open range.
-    blob, size_bytes: the weights of these layers.
-    loss: the loss of the whole model with them, as measured by the sender.
-    steps: the steps taken.
-    seconds: the time that they took.
-    left: the sender's remaining steps.
+class Round(Message, frozen=True):
+    """The coordinator's plan for a round. Without `jobs` it only announces the weights.
+
+    base, size_bytes, loss: the global weights, which the sender holds and has measured.
     """
 
     term: Natural
     round: Natural
     base: BlobName
-    begin: Natural
-    end: Natural
+    size_bytes: BlobBytes
+    loss: Number
+    jobs: Annotated[tuple[Job, ...], Meta(max_length=JOBS_MAX)] = ()
+
+    def job_of(self, peer: PeerId) -> Job | None:
+        return next((job for job in self.jobs if job.peer == peer), None)
+
+    @property
+    def peers(self) -> list[PeerId]:
+        return [job.peer for job in self.jobs]
+
+
+class Result(Struct, frozen=True, array_like=True):
+    """A trained block, with the loss of the whole model, and the steps and time that it took."""
+
     blob: BlobName
     size_bytes: BlobBytes
     loss: Number
     steps: Natural
     seconds: Number
-    left: Natural
+
+
+class Ready(Message, frozen=True):
+    """The sender is idle, and reports what it has made of its last round.
+
+    term: that of the coordinator addressed.
+    base, base_bytes: the weights of that `round`; None if the sender has since trained alone.
+    left: the sender's remaining steps.
+    """
+
+    term: Natural
+    round: Natural = 0
+    left: Natural = 0
+    base: BlobName | None = None
+    base_bytes: Annotated[int, Meta(ge=0, le=BLOB_BYTES_MAX)] = 0
+    result: Result | None = None

@@ -1,34 +1,30 @@
 """A member's side of `layerwise`."""
 
-from functools import partial
-
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
-from p2ptrain.coordination.bookkeeping import deliver_own
 from p2ptrain.coordination.claims import TOLERANCE
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import Cooldown, FailureDetector
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.global_weights import RoundWeights
-from p2ptrain.coordination.layer_blocks import is_block
-from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.terms.plans import Elsewhere
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Effect, Send, SetTimer
+from p2ptrain.protocol.effects import Effect, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.layerwise.coordinator import BlockCoordinator
-from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, Assign, Config, Here, Lead, Result
+from p2ptrain.strategies.layerwise.coordinator import CoordinatorLink
+from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, Config, Job, Ready, Round
 from p2ptrain.strategies.layerwise.worker import BlockJob, BlockWorker, Phase
 
 ALONE_STEPS = 50
 
 
-MESSAGES: tuple[type[Message], ...] = (Lead, Here, Assign, Result)
+MESSAGES: tuple[type[Message], ...] = (Round, Ready, Elsewhere)
 
 COMPANY_S = 5.0
 """How long a peer waits for others before it trains alone (guess)."""
@@ -50,7 +46,6 @@ class Strategy:
         self._config = config
         self._own = Progress()
         self._finalisation = Finalisation(config.settle_s, TOLERANCE, shares_weights=True)
-        self._latest = (0, 0)
         self._cooldown, self._company = Cooldown(), FailureDetector()
         self._build((), 1)
 
@@ -59,8 +54,9 @@ class Strategy:
         self._layers = layers or (inputs.Layer((), 1.0),)
         self._worker = BlockWorker(self._config, self._layers, self._own)
         self._newest = self._worker.newest
-        self._coordinator = BlockCoordinator(self._config, self._layers, parts, self._own, self._newest)
-        self._election = self._coordinator.election
+        self._link = CoordinatorLink(self._config, self._layers, parts, self._own)
+        self._election = self._link.election
+        self._plan: Round | None = None
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.update(ready)
@@ -73,32 +69,35 @@ class Strategy:
                 self._newest.round, self._newest.weights = memory.newest.number, ctx.held(memory.newest.offer)
         self._company.reset(ctx.now)
         self._election.wait(ctx.now)
-        return self._tick(ctx)
+        return [*self._tick(ctx), *self._follow_plans(ctx)]
 
     def memory(self) -> bytes:
         own, newest = self._own, self._newest.snapshot()
         return msgspec.msgpack.encode(Memory(own.keep.offer, own.lr_scale, self._election.term, newest))
 
     def activity(self) -> str:
-        suffix = "; merging the peers' layers" if self._coordinator.is_active else ""
+        suffix = "; merging the peers' layers" if self._link.coordinator else ""
         return f"{self._worker.phase}{suffix}"
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        worker = self._worker
+        """Handle an event as worker and as coordinator, then follow any new plan."""
+        if self._worker.phase is Phase.DONE:
+            return []
+        return [*self._handle(ctx, event), *self._link.handle(ctx, event), *self._follow_plans(ctx)]
+
+    def _handle(self, ctx: Context, event: Event) -> list[Effect]:
+        phase = self._worker.phase
         match event:
-            case _ if worker.phase is Phase.DONE:
-                return []
             case inputs.TimerFired(key="tick"):
                 return self._tick(ctx)
             case PeerMessage(sender=sender, message=message):
-                return self._on_message(ctx, sender, message) if ctx.trusts(sender) else []
-            case inputs.PeerDown(peer=peer) if peer == self._election.holder and worker.phase is Phase.WAIT:
+                return self._on_message(ctx, sender, message)
+            case inputs.PeerDown(peer=peer) if peer == self._election.holder and phase is Phase.WAIT:
                 return [SetTimer("tick", 0.0)]
-            case _ if worker.phase is Phase.SETTLE:
-                effects = self._settle(ctx, event)
+            case _ if phase is Phase.SETTLE:
+                return self._settle(ctx, event)
             case _:
-                effects = self._on_own_work(ctx, event)
-        return [*effects, *self._coordinated(ctx, self._coordinator.handle(ctx, event))]
+                return self._on_own_work(ctx, event)
 
     def _on_own_work(self, ctx: Context, event: Event) -> list[Effect]:
         worker = self._worker
@@ -122,63 +121,54 @@ class Strategy:
     def _tick(self, ctx: Context) -> list[Effect]:
         """Repeat unanswered requests and run the election."""
         effects: list[Effect] = [SetTimer("tick", self._config.ask_again_s)]
-        worker, coordinator = self._worker, self._coordinator
         if ctx.paused:
             return effects
         if ctx.active_partners():
             self._company.reset(ctx.now)
-            effects += self._election.run(ctx)
-            effects += coordinator.open(ctx) if self._election.leads else []
-        effects += coordinator.ask_newest()
-        effects += self._coordinated(ctx, coordinator.tick(ctx))
-        return [*effects, *(self._find_work(ctx) if worker.phase is Phase.WAIT else [])]
+            effects += self._link.watch(ctx, self._ready(ctx))
+        effects += self._link.go_on(ctx)
+        return [*effects, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]
 
-    # -- messages ----------------------------------------------------------------------------------
+    # -- plans -------------------------------------------------------------------------------------
 
     def _on_message(self, ctx: Context, sender: PeerId, message: Message) -> list[Effect]:
+        link = self._link
         match message:
-            case Lead() if self._election.on_order(ctx, sender, message.term):
-                result = [Send(sender, self._result())] if self._worker.result else []
-                return [Send(sender, self._here(ctx)), *result]
-            case Assign() if self._election.on_order(ctx, sender, message.term):
-                return self._on_assign(ctx, sender, message)
-            case Here() | Result():
-                effects = self._election.on_request(ctx, message.term)
-                return effects + (self._on_asked(ctx, sender, message) if self._election.leads else [])
+            case Round():
+                link.on_round(ctx, sender, message)
+                # It is sent again until this member has taken it up, so a failed download is tried again.
+                is_repeated = message == self._plan == link.plan and sender == self._election.holder
+                return self._follow(ctx, message) if is_repeated else []
+            case Ready():
+                return link.on_ready(ctx, sender, message, self._ready(ctx))
+            case Elsewhere() if link.on_elsewhere(ctx, sender, message) and self._worker.phase is Phase.WAIT:
+                return self._submit(ctx)
             case _:
                 return []
 
-    def _on_asked(self, ctx: Context, sender: PeerId, message: Here | Result) -> list[Effect]:
-        coordinator = self._coordinator
-        effects = [] if coordinator.is_active else [*coordinator.open(ctx), *coordinator.ask_newest()]
-        if isinstance(message, Here):
-            newest = RoundWeights(message.round, message.newest) if message.newest else None
-            effects += coordinator.on_idle(ctx, sender, message.left, newest)
-        elif is_block((message.begin, message.end), self._layers) and message.steps > 0:
-            effects += coordinator.on_result(ctx, sender, message)
-        return self._coordinated(ctx, effects)
+    def _follow_plans(self, ctx: Context) -> list[Effect]:
+        effects: list[Effect] = []
+        while (plan := self._link.plan) is not None and plan is not self._plan:
+            self._plan = plan
+            if not self._worker.has_begun(plan):
+                effects += self._follow(ctx, plan)
+            elif self._worker.phase is Phase.WAIT:  # another coordinator finishes the round
+                effects += self._submit(ctx)
+        return effects
 
-    def _coordinated(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
-        """Follow the assignment that the local coordinator gives to this node, if any."""
-        return deliver_own(ctx.me, effects, partial(self._on_assign, ctx, ctx.me))
-
-    def _on_assign(self, ctx: Context, author: PeerId, assign: Assign) -> list[Effect]:
-        worker = self._worker
-        if assign.steps > 0 and not is_block((assign.begin, assign.end), self._layers):
+    def _follow(self, ctx: Context, plan: Round) -> list[Effect]:
+        """Queue this node's job in a round, or only the weights if its steps are done."""
+        worker, author, job = self._worker, self._election.holder, plan.job_of(ctx.me)
+        if self._own.is_done(ctx):
+            job = Job(ctx.me, (0, len(self._layers)), 0)
+        if author is None or job is None or not job.fits(self._layers) or worker.has_begun(plan):
             return []
-        assign = replace(assign, round=within_reach(assign.round, self._newest.round))
-        if (assign.term, assign.round) < self._latest or worker.phase is Phase.SETTLE:
+        worker.next = BlockJob(author, plan, job)
+        if worker.phase is not Phase.WAIT:
             return []
-        self._latest = (assign.term, assign.round)
-        if worker.offer(BlockJob(author, assign)):
-            if worker.phase is not Phase.WAIT:
-                return []
-            if author != ctx.me and worker.result is not None:
-                self._election.patience.waits.add(self._election.waited_s(ctx.now))
-            return self._find_work(ctx)
-        if worker.result is None or worker.result.term == assign.term or author == ctx.me:
-            return []
-        return [Send(author, self._result())]
+        if author != ctx.me and worker.result is not None:
+            self._election.patience.waits.add(self._election.waited_s(ctx.now))
+        return self._find_work(ctx)
 
     # -- an idle worker ----------------------------------------------------------------------------
 
@@ -191,23 +181,14 @@ class Strategy:
         return [*submitted, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]
 
     def _submit(self, ctx: Context) -> list[Effect]:
-        """Send the coordinator the result, or report as idle."""
-        if self._worker.result is None:
-            return self._election.send(ctx, self._here(ctx))
-        if self._election.holder == ctx.me:
-            return self._coordinated(ctx, self._coordinator.on_result(ctx, ctx.me, self._result()))
-        return self._election.send(ctx, self._result())
+        return self._link.report(ctx, self._ready(ctx))
 
-    def _result(self) -> Result:
-        """Return the last result, addressed to the current term."""
-        worker = self._worker
-        assert worker.result is not None
-        worker.result = replace(worker.result, term=self._election.term)
-        return worker.result
-
-    def _here(self, ctx: Context) -> Here:
-        left = self._own.steps_left(ctx, LEFT_MAX)
-        return Here(self._election.term, self._newest.round, left, self._newest.weights)
+    def _ready(self, ctx: Context) -> Ready:
+        """Return this member's report. It does not count a round in which it is still at work."""
+        worker, weights = self._worker, self._newest.weights
+        number = max(0, self._newest.round - (worker.phase in (Phase.TRAIN, Phase.PUBLISH)))
+        base, size_bytes = (weights.blob, weights.size_bytes) if weights else (None, 0)
+        return Ready(0, number, self._own.steps_left(ctx, LEFT_MAX), base, size_bytes, worker.result)
 
     def _find_work(self, ctx: Context) -> list[Effect]:
         """Start the next assignment, or else finish, train alone or poll the coordinator."""
@@ -235,6 +216,7 @@ class Strategy:
     def _train_alone(self, ctx: Context) -> list[Effect]:
         worker = self._worker
         self._election.stop_waiting()
+        self._election.leave_office()
         worker.advance("no peer available")
         evaluation = self._own.evaluate_if_due(ctx, self._config.report_s)
         self._newest.weights = worker.result = None
@@ -246,5 +228,5 @@ class Strategy:
         effects = self._finalisation.settle(ctx, event, self._own)
         if self._finalisation.is_over:
             self._worker.advance(RESULT_CHOSEN)
-            self._coordinator.close()
+            self._election.leave_office()
         return effects

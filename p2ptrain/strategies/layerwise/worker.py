@@ -7,18 +7,18 @@ from functools import partial
 from msgspec import Struct
 
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
-from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim, offer_of
+from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim
 from p2ptrain.coordination.claims import TOLERANCE, is_acceptable
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.global_weights import NewestWeights
-from p2ptrain.coordination.layer_blocks import ranges_of
+from p2ptrain.coordination.layer_blocks import Block, ranges_of
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Note, OptimizerState, Publish, Train
 from p2ptrain.protocol.inputs import Evaluated, Layer, LearnFailed, Published, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
-from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Assign, Config, LossMode, Result
+from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Config, Job, LossMode, Result, Round
 
 FETCH_TRIES = 3
 
@@ -55,7 +55,7 @@ PHASES = {
 
 
 class BlockJob(Struct):
-    """An assignment in progress.
+    """An assignment in progress. A `job` without steps only takes the weights.
 
     begun: the local step at its start.
     seconds, loss: the training time, and the validation loss afterwards.
@@ -64,17 +64,13 @@ class BlockJob(Struct):
     """
 
     author: PeerId
-    assign: Assign
+    plan: Round
+    job: Job
     begun: int = 0
     seconds: Seconds = 0.0
     loss: float = math.nan
     failures: int = 0
     is_void: bool = False
-
-    @property
-    def key(self) -> tuple[int, str]:
-        """Identifies the work independently of the coordinator."""
-        return self.assign.round, self.assign.blob
 
 
 class BlockWorker:
@@ -102,25 +98,26 @@ class BlockWorker:
     def advance(self, cause: str) -> None:
         self.phase = PHASES[self.phase, cause]
 
-    def offer(self, work: BlockJob) -> bool:
-        """Queue an assignment in place of any other, if it is new. Return whether it is."""
-        result = self.result
-        is_done = result is not None and (result.round, result.base) == work.key
-        is_known = is_done or (self.work is not None and self.work.key == work.key)
-        self.next = self.next if is_known else work
-        return not is_known
+    def has_begun(self, plan: Round) -> bool:
+        """Return whether this round was taken up, under any coordinator."""
+        if self.work is not None and (self.work.plan.round, self.work.plan.base) == (plan.round, plan.base):
+            return True
+        weights = self.newest.weights
+        return weights is not None and (self.newest.round, weights.blob) == (plan.round, plan.base)
 
     def start_job(self, ctx: Context, work: BlockJob) -> list[Effect]:
         """Start an assignment, checking its weights unless they have already passed."""
         self.work, self.next, self.is_held = work, None, False
         self._tag.advance()
         self.advance("assignment received")
-        assign, newest = work.assign, self.newest.weights
-        if newest is not None and self._checked == assign.blob == newest.blob:
+        plan, newest = work.plan, self.newest.weights
+        if newest is not None and self._checked == plan.base == newest.blob:
             return self._accept(ctx, work, newest.loss)
-        evaluate = Evaluate(self._tag("look"), (assign.blob,), examples_max=self._config.examples)
+        evaluate = Evaluate(self._tag("look"), (plan.base,), examples_max=self._config.examples)
         decide = partial(self._on_checked, ctx, work)
-        return self._check.begin(ctx, work.author, offer_of(assign), evaluate, decide)
+        return self._check.begin(
+            ctx, work.author, Offer(plan.base, plan.size_bytes, plan.loss), evaluate, decide
+        )
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         """Handle an event. The assignment is over when the phase returns to `WAIT`."""
@@ -135,7 +132,7 @@ class BlockWorker:
             case Evaluated(), Phase.PUBLISH if event.tag == self._tag("show"):
                 return self._on_evaluated(work, event)
             case Published(), Phase.PUBLISH if event.tag == self._tag("show"):
-                return self._on_written(ctx, work, event)
+                return self._on_written(work, event)
             case LearnFailed(), _ if event.tag in (self._tag("look"), self._tag("show")):
                 return self._on_learn_failed(work)
             case LearnFailed(tag="train"), Phase.TRAIN:
@@ -161,35 +158,34 @@ class BlockWorker:
             return self._on_fetch_failed(ctx, work)
         loss, error = event.losses[0], event.errors[0]
         known = self.newest.weights.loss if self.newest.weights else math.inf
-        claimed = work.assign.loss
+        claimed = work.plan.loss
         if is_acceptable(loss, error, claimed, known, TOLERANCE):
-            self._checked = work.assign.blob
+            self._checked = work.plan.base
             return self._accept(ctx, work, loss)
         charged = ctx.blame(work.author, describe_claim(claimed, loss), loss)
         return [*charged, *self._end("weights bad or unavailable", is_held=True)]
 
     def _accept(self, ctx: Context, work: BlockJob, loss: float) -> list[Effect]:
         """Adopt the global weights and train the assigned block."""
-        assign, own = work.assign, self._own
-        self.newest.set(assign.round, Offer(assign.blob, assign.size_bytes, loss, own.lr_scale))
+        plan, own = work.plan, self._own
+        self.newest.set(plan.round, Offer(plan.base, plan.size_bytes, loss, own.lr_scale))
         self.result = None
-        steps = min(assign.steps, self._config.round_steps or STEPS_MAX, own.steps_left(ctx, LEFT_MAX))
+        steps = min(work.job.steps, self._config.round_steps or STEPS_MAX, own.steps_left(ctx, LEFT_MAX))
         state, scale = OptimizerState.KEEP, None
         if self._has_diverged:
             self._has_diverged, state, scale = False, OptimizerState.RESET, own.lr_scale
-        effects: list[Effect] = [Adopt(self._tag("look"), assign.blob, state, scale)]
+        effects: list[Effect] = [Adopt(self._tag("look"), plan.base, state, scale)]
         if own.is_due_in(ctx, self._config.report_s) or steps == 0:
-            effects += own.evaluate(
-                "own"
-            )  # `loss` is that of a sample, but peers check reports on all examples
+            # `loss` is that of a sample, but peers check reports on all examples.
+            effects += own.evaluate("own")
         if steps == 0:
             return [*effects, *self._end("nothing is left to train")]
         self.advance("weights are good")
         work.begun = own.step
-        return [*effects, Train(steps, assign.round, self._guide(assign))]
+        return [*effects, Train(steps, plan.round, self._guide(work.job.block))]
 
-    def _guide(self, assign: Assign) -> Guide | None:
-        block, mode = (assign.begin, assign.end), TRAINING_MODES[self._fallback]
+    def _guide(self, block: Block) -> Guide | None:
+        mode = TRAINING_MODES[self._fallback]
         if block == (0, len(self._layers)) or mode == "whole":
             return None
         return Guide(layers=block, local=self._config.mode is LossMode.LOCAL and mode == "local")
@@ -211,14 +207,12 @@ class BlockWorker:
             return [own.diverge(), *self._end("nothing to publish")]
         if own.step <= work.begun:
             return self._end("nothing to publish")
-        ranges = ranges_of(self._layers, (work.assign.begin, work.assign.end))
+        ranges = ranges_of(self._layers, work.job.block)
         return [Publish(self._tag("show"), OWN, ranges=ranges)]
 
-    def _on_written(self, ctx: Context, work: BlockJob, event: Published) -> list[Effect]:
-        assign, own = work.assign, self._own
-        task = assign.term, assign.round, assign.blob, assign.begin, assign.end
-        effort = own.step - work.begun, work.seconds, own.steps_left(ctx, LEFT_MAX)
-        self.result = Result(*task, event.blob, event.size_bytes, work.loss, *effort)
+    def _on_written(self, work: BlockJob, event: Published) -> list[Effect]:
+        steps = self._own.step - work.begun
+        self.result = Result(event.blob, event.size_bytes, work.loss, steps, work.seconds)
         return self._end("layers published")
 
     def _on_refused(self, event: LearnFailed) -> list[Effect]:

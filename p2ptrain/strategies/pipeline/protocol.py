@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from p2ptrain.coordination.layer_blocks import Block, BlockConfig
 from p2ptrain.coordination.setting_types import Positive, PositiveInt
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, PeerName
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.pipeline.stage_assignment import STAGES_MAX, Pipeline
 
@@ -93,10 +93,3 @@ class Ready(Message, frozen=True):
     piece_bytes: Size = 0
     loss: Number = 0.0
     room: Natural = 0
-
-
-class Elsewhere(Message, frozen=True):
-    """Redirects the recipient to the coordinator of a later term."""
-
-    term: Natural
-    holder: PeerName

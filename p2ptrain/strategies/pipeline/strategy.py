@@ -14,6 +14,7 @@ from p2ptrain.coordination.contract import Context, Event, PeerMessage, fetch_s
 from p2ptrain.coordination.deadlines import FailureDetector, Rendezvous
 from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
 from p2ptrain.coordination.offer_check import OfferCheck
+from p2ptrain.coordination.terms.plans import Elsewhere
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -29,7 +30,7 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, BlobId, Seconds
 from p2ptrain.strategies.pipeline.coordinator import BAD, NEW, CoordinatorLink, longest_round_s
-from p2ptrain.strategies.pipeline.protocol import Config, Elsewhere, Ready, Round, StageJob
+from p2ptrain.strategies.pipeline.protocol import Config, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 
 FETCH_TRIES = 3

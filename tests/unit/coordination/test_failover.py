@@ -1,4 +1,4 @@
-"""A new layer-wise coordinator resumes from the newest weights that match their claim."""
+"""A new coordinator resumes from the newest weights that are comparable to its own."""
 
 import math
 
@@ -6,87 +6,52 @@ import pytest
 
 from p2ptrain.coordination.claims import is_acceptable
 from p2ptrain.coordination.contract import Event
-from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
+from p2ptrain.coordination.global_weights import RoundWeights
 from p2ptrain.coordination.terms.failover import Failover
-from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Fetch, Publish
+from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, Publish
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Published
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.strategies.layerwise.protocol import Config
 from tests.helpers import blob, only, peer
 from tests.strategy_helpers import FakeContext
 
-ANNA, BORIS, OWN_NUMBER = peer(2), peer(3), 5
+ANNA, BORIS = peer(2), peer(3)
 
 
-def context(now: float = 0.0) -> FakeContext:
-    return FakeContext(1, [2, 3], now)
+def failover(**numbers: int) -> tuple[Failover, list[Effect]]:
+    peers = {"anna": ANNA, "boris": BORIS}
+    reported = {peers[name]: RoundWeights(at, Offer(blob(at), 64, math.inf)) for name, at in numbers.items()}
+    one = Failover(reported, 8)
+    return one, one.try_next(FakeContext(1, [2, 3]))
 
 
-def newest(number: int, loss: float) -> RoundWeights:
-    return RoundWeights(number, Offer(blob(number), 64, loss))
-
-
-def failover(known: RoundWeights | None = None) -> Failover:
-    local = NewestWeights()
-    if known:
-        local.set(known.number, known.offer)
-    return Failover(Config(), "x", local, [ANNA, BORIS], 2.0)
-
-
-def measured(effects: list[Effect], loss: float) -> Event:
+def measured(effects: list[Effect], *losses: float) -> Event:
     (effect,) = only(Evaluate, effects)
-    return Evaluated(effect.tag, (loss,), (0.0,), (math.nan,), (0.0,), 8)
+    zeros = (0.0,) * len(losses)
+    return Evaluated(effect.tag, losses, zeros, zeros, zeros, 8)
 
 
 def test_the_newest_weights_are_evaluated_and_adopted() -> None:
-    one, ctx = failover(newest(OWN_NUMBER, 0.5)), context()
-    one.on_idle(ANNA, newest(7, 0.4))
-    assert one.go_on(ctx) == [], "Boris may still answer"
-    one.on_idle(BORIS, newest(8, 0.3))
-    (fetch,) = only(Fetch, one.go_on(ctx))
+    one, effects = failover(anna=7, boris=8)
+    (fetch,) = only(Fetch, effects)
     assert (fetch.blob, fetch.sources) == (blob(8), (BORIS,))
-    assert one.handle(ctx, measured(one.handle(ctx, Fetched(blob(8), BORIS)), 0.31)) == []
-    assert one.found == RoundWeights(8, Offer(blob(8), 64, 0.31))
+    assert one.handle(measured(one.handle(Fetched(blob(8), BORIS)), 0.5, 0.31)) == []
+    assert one.found == Offer(blob(8), 64, 0.31)
 
 
-def test_silent_peers_time_out() -> None:
-    one = failover(newest(OWN_NUMBER, 0.5))
-    assert one.go_on(context(1.9)) == []
-    one.go_on(context(2.0))
-    assert one.found == newest(OWN_NUMBER, 0.5)
-
-
-def test_a_liar_is_accused_and_the_next_candidate_tried() -> None:
-    one, ctx = failover(newest(OWN_NUMBER, 0.5)), context()
-    one.on_idle(ANNA, newest(7, 0.4))
-    one.on_idle(BORIS, newest(8, 0.1))
-    one.go_on(ctx)
-    effects = one.handle(ctx, measured(one.handle(ctx, Fetched(blob(8), BORIS)), 5.0))
-    assert [accuse.peer for accuse in only(Accuse, effects)] == [BORIS]
+def test_bad_or_missing_weights_give_way_to_the_next_and_at_last_to_the_local_ones() -> None:
+    one, _ = failover(anna=7, boris=8)
+    effects = one.handle(measured(one.handle(Fetched(blob(8), BORIS)), 0.5, 5.0))
     assert [fetch.blob for fetch in only(Fetch, effects)] == [blob(7)]
-    one.handle(ctx, FetchFailed(blob(7), "gone"))
-    assert one.found == newest(OWN_NUMBER, 0.5)
-
-
-def test_older_weights_are_ignored() -> None:
-    one, ctx = failover(newest(OWN_NUMBER, 0.5)), context()
-    one.on_idle(ANNA, newest(OWN_NUMBER, 0.1))
-    one.on_idle(BORIS, None)
-    assert one.go_on(ctx) == []
-    assert one.found == newest(OWN_NUMBER, 0.5)
-
-
-def test_without_candidates_the_local_weights_are_used() -> None:
-    one, ctx = failover(), context(9.0)
-    effects = one.handle(ctx, measured(one.go_on(ctx), 0.7))
-    assert len(only(Publish, effects)) == 1
-    one.handle(ctx, Published("x", blob(1), 64))
-    assert one.found == RoundWeights(0, Offer(blob(1), 64, 0.7))
+    effects = one.handle(measured(one.handle(FetchFailed(blob(7), "gone")), 0.5))
+    (publish,) = only(Publish, effects)
+    assert one.found is None
+    one.handle(Published(publish.tag, blob(1), 64))
+    assert one.found == Offer(blob(1), 64, 0.5)
 
 
 def test_non_finite_local_weights_fail() -> None:
-    one, ctx = failover(), context(9.0)
-    assert one.handle(ctx, measured(one.go_on(ctx), math.nan)) == []
+    one, effects = failover()
+    assert one.handle(measured(effects, math.nan)) == []
     assert one.has_failed
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.strategies.layerwise.protocol import Config, LossMode
-from p2ptrain.strategies.layerwise.rounds import SPACE_S, STEPS_MAX, STEPS_MIN, BlockScheduler
+from p2ptrain.strategies.layerwise.scheduler import SPACE_S, STEPS_MAX, STEPS_MIN, BlockScheduler
 from tests.helpers import peer
 
 LAYERS = tuple(Layer(((at, at + 1),), 1.0) for at in range(6))
