@@ -36,7 +36,7 @@ from p2ptrain.system import machine
 from p2ptrain.system.polling import poll
 from p2ptrain.trainer.device import choose
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.training.tuner import TUNED
+from p2ptrain.trainer.training.trials import TUNED
 
 STEPS = 48
 """Three exchanges, at the least."""

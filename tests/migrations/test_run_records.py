@@ -45,7 +45,9 @@ def test_the_scorecard_the_outcome_and_the_goal_are_as_before(folder):
     assert before.goal == old_name(folder.manifest())
     after = result.read(migrated(folder))
     assert (after.result, after.goal) == (before.result, goal_digest(folder.manifest()).hex())
-    assert score_file.card_of(folder.checkpoint, after.result.tested_weights) == msgspec.convert(card, Scorecard)
+    assert score_file.card_of(folder.checkpoint, after.result.tested_weights) == msgspec.convert(
+        card, Scorecard
+    )
     assert json.loads(msgspec.json.encode(result.outcome_of(folder))) == outcome
     assert not [*folder.path.rglob("scorecard.json"), *folder.path.rglob("outcome.json")]
 

@@ -17,6 +17,7 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import autotune
 from p2ptrain.trainer.training.precision import ComputeMode, compute_mode, has_conv2d
+from p2ptrain.trainer.training.trials import TRIAL_STEPS, Trials
 
 CPU = torch.device("cpu")
 
@@ -61,7 +62,8 @@ def test_a_model_that_flattens_with_view_keeps_the_usual_layout(engine, conv_tas
     tuned, as_on_gpu = engine(conv_task), engine(conv_task)
     tuned.tune(Setup(task=conv_task, threads=1, precision="f32"))
     as_on_gpu.trainer.compute_mode.channels_last = True
-    assert tuned.perform(Train(3)).loss == as_on_gpu.perform(Train(3)).loss
+    steps = Train(2 * TRIAL_STEPS)
+    assert tuned.perform(steps).loss == as_on_gpu.perform(steps).loss
     assert not tuned.trainer.compute_mode.channels_last
 
 
@@ -105,14 +107,19 @@ def test_a_cpu_starts_in_the_safe_mode():
 
 def clock_steps(monkeypatch, mode, pays):
     """Simulate load that makes every other turn ten times slower. Return the list of timed steps."""
-    timed = []
+    timed, take_step = [], Trials.take_step
 
-    def clocked(step):
-        timed.append(step())
-        busy = 1.0 if (len(timed) - 1) // 2 % 2 else 0.1
-        return busy * (0.5 if pays else 1.1) ** (mode.bf16 + mode.channels_last)
+    def clocked(trials):
+        if not trials.is_settled:
+            busy = 1.0 if len(timed) // (2 * TRIAL_STEPS) % 2 else 0.1
+            seconds = busy * (0.5 if pays else 1.1) ** (mode.bf16 + mode.channels_last)
+            monkeypatch.setattr(trials, "_now", iter([0.0, seconds]).__next__)
+            timed.append(seconds)
+        else:
+            monkeypatch.setattr(trials, "_now", float)
+        return take_step(trials)
 
-    monkeypatch.setattr(autotune, "time_step", clocked)
+    monkeypatch.setattr(Trials, "take_step", clocked)
     monkeypatch.setattr(autotune, "cpu_has_bf16", lambda: True)
     return timed
 
@@ -124,8 +131,8 @@ def test_the_trials_of_convolutions_count_as_training(engine, conv_task, monkeyp
     tuned.tune(Setup(task=conv_task, precision="auto", threads=1))
     assert not timed
     for one in (tuned, other):
-        one.perform(Train(30))
-    assert (len(timed), tuned.trainer.step) == (4 * (1 + autotune.TURNS), 30)
+        one.perform(Train(40))
+    assert (len(timed), tuned.trainer.step) == (TRIAL_STEPS * (4 * autotune.TURNS - 1), 40)
     assert tuned.trainer.compute_mode == ComputeMode(CPU, pays, pays)
     assert tuned.notices == ["tuned: in bf16"] * pays
     moved = weights(other) - weights(engine(conv_task))

@@ -1,71 +1,49 @@
-"""Finds the fastest way to train a model by timing trial steps. Language models have `tuner.py` instead."""
+"""What is tried to speed up a model's step (see `trials.py`). A language model has `tuner.py` instead."""
 
 from collections.abc import Callable, Generator
 from math import inf
+from time import perf_counter
 
 import torch
-from torch import Tensor
 
-from p2ptrain.trainer.device import GAIN, TRIAL_S, best_step_time, set_fastest_threads, time_step
+from p2ptrain.trainer.device import GAIN, best_step_time, set_fastest_threads
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.micro_batches import fit_to_memory
 from p2ptrain.trainer.training.precision import cpu_has_bf16, has_conv2d
 from p2ptrain.trainer.training.trainer import Trainer
-from p2ptrain.trainer.training.tuner import TUNED
+from p2ptrain.trainer.training.trials import TUNED, Trials
 
-TURNS = 4
-TRIAL_MAX_S = 5.0
-"""Repeats per comparison, and their time limit (guess). With one trial on a busy PC, one of two peers chose
-the slower layout for ResNet-20 and lost a fifth of its speed (measured)."""
+TURNS = 3
+"""Of each comparison (guess). With one on a busy PC, one of two peers chose the slower layout for ResNet-20
+and lost a fifth of its speed (measured)."""
 
 
-class ModeTrials:
-    """Takes a trainer's steps, and lets the first ones choose a CPU's memory layout and precision."""
+class ModeTrials(Trials):
+    """Lets a trainer's first steps choose a CPU's memory layout and precision."""
 
     def __init__(self, trainer: Trainer, setup: Setup) -> None:
-        self._trainer, self._step_s = trainer, 0.0
-        self._search = self._choose(setup)
-        self._is_running = next(self._search, False)
-
-    def take_step(self) -> Tensor:
-        if not self._is_running:
-            return self._trainer.take_step()
-        losses = list[Tensor]()
-        self._step_s = time_step(lambda: losses.append(self._trainer.take_step()))
-        self._is_running = next(self._search, False)
-        return losses[0]
+        super().__init__(trainer, perf_counter)  # Windows counts a thread's time too coarsely for short steps
+        self._begin(self._choose(setup))
 
     def finish(self) -> None:
-        while self._is_running:
+        while not self.is_settled:
             self.take_step()
 
-    def _choose(self, setup: Setup) -> Generator[bool]:
-        """Yield for each step that is needed."""
+    def _choose(self, setup: Setup) -> Generator[None]:
         mode = self._trainer.compute_mode
-        if mode.device.type != "cpu":
-            return
-        if has_conv2d(self._trainer.net):
-            yield from self._keep_if_faster("channels_last", 1.0)
-        if setup.precision == "auto" and cpu_has_bf16():
-            yield from self._keep_if_faster("bf16", GAIN)
+        has_layouts = mode.device.type == "cpu" and has_conv2d(self._trainer.net)
+        has_bf16 = mode.device.type == "cpu" and setup.precision == "auto" and cpu_has_bf16()
+        best_s = (yield from self._measure()) if has_layouts or has_bf16 else inf
+        if has_layouts:
+            best_s = yield from self._try(best_s, mode, "channels_last", True, turns=TURNS)
+        if has_bf16:
+            yield from self._try(best_s, mode, "bf16", True, GAIN, TURNS)
             if mode.bf16:
                 self._trainer.notify(f"{TUNED}in bf16")
-
-    def _keep_if_faster(self, name: str, gain: float) -> Generator[bool]:
-        """Keep an option if it cuts the step time to `gain` times. Trials alternate to even out load."""
-        mode, seconds = self._trainer.compute_mode, {False: inf, True: inf}
-        took, turns = 0.0, -1  # the first turn only warms up
-        while turns < 1 or took < TRIAL_S or (turns < TURNS and took < TRIAL_MAX_S):
-            for enabled in seconds:
-                setattr(mode, name, enabled)
-                yield True
-                if getattr(mode, name) != enabled:  # the model does not support it
-                    return
-                took += self._step_s
-                seconds[enabled] = min(seconds[enabled], self._step_s) if turns >= 0 else inf
-            turns += 1
-        setattr(mode, name, seconds[True] < gain * seconds[False])
+        self._is_timing = False
+        while True:
+            yield
 
 
 def tune(trainer: Trainer, setup: Setup) -> ModeTrials:

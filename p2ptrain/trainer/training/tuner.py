@@ -1,7 +1,7 @@
 """Tunes a language model's step while it trains: precision, micro-batches and compilation.
 
-A trial changes one choice for the next few steps, and keeps it if they are faster. Those steps count, so
-tuning needs neither a copy of the weights nor time before the first step. The choices are remembered.
+The steps of its trials (`trials.py`) count, so tuning needs neither a copy of the weights nor time before the
+first step. The choices are remembered.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.system import caches, machine
 from p2ptrain.system.allocator import release_freed_memory
 from p2ptrain.trainer.activity import doing
-from p2ptrain.trainer.device import describe, synchronise
+from p2ptrain.trainer.device import describe
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training import memory
@@ -29,9 +29,7 @@ from p2ptrain.trainer.training.decoder import compiling_obstacle
 from p2ptrain.trainer.training.precision import cpu_has_bf16
 from p2ptrain.trainer.training.step_check import StepCheck
 from p2ptrain.trainer.training.trainer import Trainer
-
-TRIAL_STEPS, TRIAL_S = 3, 10.0
-"""A trial takes the best of this many steps, or of those that fit into this time."""
+from p2ptrain.trainer.training.trials import TRIAL_S, TRIAL_STEPS, TUNED, Search, Trials
 
 GAIN = 0.98
 """A larger micro-batch costs memory, so it must cut the step time to this share."""
@@ -47,13 +45,7 @@ GPU it is the share of the memory traffic that fusing removes (guess)."""
 REGROW_S: Seconds = 600.0
 """After memory has run out, larger micro-batches are tried this much later, and then ever more rarely."""
 
-TUNED = "tuned: "
-"""Begins the notice at the end of a search."""
-
 _NO_GAIN = "compiled steps were slower here"
-
-Search = Generator[None, None, Seconds]
-"""Yields for each step that it needs, and returns the seconds per example of the choices that it leaves."""
 
 
 class Choices(Struct, frozen=True):
@@ -65,30 +57,23 @@ class Choices(Struct, frozen=True):
     compiles: bool | None = None
 
 
-class Tuner:
+class Tuner(Trials):
     """Takes a trainer's steps. Those raise MemoryLimitError if a limit on the CPU's memory is too low."""
 
     def __init__(self, trainer: Trainer, setup: Setup, clock: Callable[[], Seconds] | None = None) -> None:
-        self._trainer, self._setup, self._device = trainer, setup, trainer.compute_mode.device
-        self._on_cpu = self._device.type == "cpu"
+        self._setup, self._on_cpu = setup, trainer.compute_mode.device.type == "cpu"
         # Other programs hardly change the time that this thread gets from the CPU.
-        self._clock = clock or (time.thread_time if self._on_cpu else time.perf_counter)
+        now = clock or (time.thread_time if self._on_cpu else time.perf_counter)
+        check = StepCheck(trainer, now)
+        super().__init__(trainer, lambda: now() - check.seconds)
         self._file = _file_of(trainer, setup)
-        self._is_timing, self._is_compiling = True, False
-        self._example_s = self._step_s = self._trained_s = 0.0
+        self._is_compiling = False
         self._compiles: bool | None = None
         self._idle_bytes = 0
         self.burst_s: Seconds = inf  # the longest work between two rests
-        self._check = StepCheck(trainer, self._clock)
         if not self._on_cpu:
-            trainer.check = self._check
-        self._search = self._tune()
-        next(self._search)
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether no trial is running."""
-        return not self._is_timing
+            trainer.check = check
+        self._begin(self._tune())
 
     def __str__(self) -> str:
         trainer = self._trainer
@@ -100,21 +85,6 @@ class Tuner:
         )
         return ", ".join(filter(None, [*words, *savings]))
 
-    def take_step(self) -> Tensor:
-        trainer, began = self._trainer, self._now()
-        trainer.accumulation._polite_count = self._polite_count()
-        samples, loss = trainer.samples, self._step()
-        if self._is_timing:
-            synchronise(self._device)
-            self._step_s = self._now() - began
-            self._example_s = self._step_s / (trainer.samples - samples)
-        self._trained_s += self._step_s
-        next(self._search)
-        return loss
-
-    def _now(self) -> Seconds:
-        return self._clock() - self._check.seconds
-
     def _polite_count(self) -> int:
         """Return the micro-batches that let a GPU rest in time. Few sizes, as each is compiled anew."""
         if self._is_timing or self._on_cpu:
@@ -124,6 +94,7 @@ class Tuner:
 
     def _step(self) -> Tensor:
         trainer = self._trainer
+        trainer.accumulation._polite_count = self._polite_count()
         try:
             if not self._is_compiling:
                 return trainer.take_step()
@@ -187,30 +158,6 @@ class Tuner:
             memory.reset_peak()
             yield
         memory.check_limit(memory.peak_bytes(), limit)
-
-    def _measure(self, best_s: Seconds = inf) -> Search:
-        self._is_timing, began = True, self._trained_s
-        for _ in range(TRIAL_STEPS if best_s == inf else 0):
-            yield
-            best_s = min(best_s, self._example_s)
-            if self._trained_s - began > TRIAL_S:
-                break
-        return best_s
-
-    def _try(self, best_s: Seconds, owner: object, name: str, value: object, gain: float = 1.0) -> Search:
-        before, failures = getattr(owner, name), self._trainer.accumulation.failures
-        if before == value:
-            return best_s
-        setattr(owner, name, value)
-        seconds = yield from self._measure()
-        if self._trainer.accumulation.failures > failures:  # the retry has chosen what fits
-            return best_s
-        if seconds >= gain * best_s:
-            setattr(owner, name, before)
-            if self._device.type == "cuda":  # or torch would keep what the trial needed
-                torch.cuda.empty_cache()
-            return best_s
-        return seconds
 
     def _use_more_memory(self, best_s: Seconds) -> Search:
         """Undo what saves memory, as far as that fits now."""
