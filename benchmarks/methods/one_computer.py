@@ -16,7 +16,7 @@ from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.speedup import best_rate
+from p2ptrain.sim.solo_curve import best_rate
 
 METHOD = "one computer"
 POOL = 500

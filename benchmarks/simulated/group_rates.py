@@ -19,7 +19,7 @@ from p2ptrain.planning import momentum
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim import scale_speedup
+from p2ptrain.sim import timed_run
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
@@ -49,7 +49,7 @@ def loss_of(manifest: Manifest, members: int) -> float:
     scenario = Scenario(
         manifest=manifest, peers=1, for_s=0, step_s=6, checks=False, like=10**7, budget=0, faults=faults
     )
-    return scale_speedup.run(swarm_of(scenario, members), manifest.seed).loss
+    return timed_run.run(swarm_of(scenario, members), manifest.seed).loss
 
 
 def held_examples(_: text.Config, split: str) -> int:

@@ -20,7 +20,7 @@ from p2ptrain.cli.common.simulated import swarm_of
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim import scale_speedup
+from p2ptrain.sim import timed_run
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
@@ -56,7 +56,7 @@ def together(manifest: Manifest) -> dict[str, object]:
     )
     watch = Watch()
     with patch.object(means, "mean_of", watch.mean_of):
-        run = scale_speedup.run(swarm_of(scenario, MEMBERS), manifest.seed)
+        run = timed_run.run(swarm_of(scenario, MEMBERS), manifest.seed)
     third = len(watch.cosines) // 3
     thirds = [watch.cosines[at * third : (at + 1) * third] for at in range(3)]
     return {

@@ -16,7 +16,7 @@ from benchmarks.store import store
 from p2ptrain.cli.commands.bench import command as bench
 from p2ptrain.coordination import averaging_rule
 from p2ptrain.sim.solo_curve import SoloCurve
-from p2ptrain.sim.speedup import run
+from p2ptrain.sim.timed_run import run
 
 MNIST = "mnist --peers 8 --steps 400"
 GPT = "shakespeare --set width=48 --set layers=2 --set context=32 --set batch_size=2"
@@ -68,7 +68,7 @@ def main(swarms: tuple[str, ...], data: str | None, seeds: int) -> None:
             with ExitStack() as stack:
                 for constant, value in constants.items():
                     stack.enter_context(patch.object(averaging_rule, constant, value))
-                runs = [run(scenario, seed, steps) for seed in range(1, seeds + 1)]
+                runs = [run(scenario, seed) for seed in range(1, seeds + 1)]
             alone = [curve.steps_for(one.loss, steps * scenario.peers) or 0 for one in runs]
             speedups = [count * scenario.step_s / one.seconds for count, one in zip(alone, runs, strict=True)]
             store({"swarm": name, "without": rule, "speedups": [round(one, 2) for one in speedups]})

@@ -10,7 +10,7 @@ A language model also gets its best batch and schedule. Its steps are always cou
 import hashlib
 import inspect
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -18,13 +18,12 @@ from typing import NamedTuple
 import msgspec
 from filelock import FileLock
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2ptrain.data.loaders import files
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim import speedup
 from p2ptrain.sim.scenario import OnProgress, silent
-from p2ptrain.sim.speedup import best_rate
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.system import caches
 from p2ptrain.trainer import recipe
@@ -46,8 +45,10 @@ SEARCHED_STEPS = 3000
 CLOSE = 0.005
 """A longer run also tries half the rate if that lost less than this share at the last point."""
 
-REPORT_STEPS = 250
+RATES_MAX = 7
+"""The most learning rates to try. They are a factor of 2 apart, and the search ends at a local minimum."""
 
+REPORT_STEPS = 250
 
 SCHEDULES: tuple[dict[str, float], ...] = (
     {},
@@ -80,16 +81,20 @@ class Point(Struct, frozen=True):
 
 
 class SoloCurve:
-    """The curve of a manifest's task, with all its data. Strategy, goal and seed do not matter."""
+    """The curve of a manifest's task, with all its data. Its strategy, goal and seed do not matter.
 
-    def __init__(self, manifest: Manifest, progress: OnProgress = silent) -> None:
+    A curve for another `seed` takes the settings that are best for the usual one.
+    """
+
+    def __init__(self, manifest: Manifest, progress: OnProgress = silent, seed: int = SEED) -> None:
+        self._seed, self._tuned_curve = seed, None if seed == SEED else SoloCurve(manifest, progress)
         task = find(manifest.task)
         cfg = task.configure(manifest.task_config)
         self._manifest, self._progress = manifest, progress
         self._has_rate = hasattr(cfg, "lr")
         self._usual = getattr(cfg, "lr", 0.0) or recipe.of(task, cfg).rate
         settings = {name: one for name, one in settings_of(cfg).items() if name not in ("lr", "about")}
-        facts = [VERSION, SEED, manifest.task, task.version, settings, summary(load(task, cfg, "train"))]
+        facts = [VERSION, seed, manifest.task, task.version, settings, summary(load(task, cfg, "train"))]
         if ":" in manifest.task:  # the user's own code changes without a new version
             with suppress(OSError, TypeError):
                 facts.append(Path(inspect.getfile(task.model)).read_bytes())
@@ -105,6 +110,15 @@ class SoloCurve:
     def points(self) -> list[Point]:
         """The points used so far, shortest first."""
         return [self._points[level] for level in sorted(self._points)]
+
+    def loss_after(self, steps: int) -> float:
+        """Return the loss of a run of this length, interpolated as in `steps_for`."""
+        level = math.floor(math.log2(steps / FIRST_STEPS))
+        short = self.point(level)
+        if short.steps >= steps:
+            return short.loss
+        long = self.point(level + 1)
+        return short.loss + (long.loss - short.loss) * math.log(steps / short.steps, long.steps / short.steps)
 
     def steps_for(self, loss: float, most: float) -> float | None:
         """Return the steps that reach `loss`, interpolated on a logarithmic scale.
@@ -129,15 +143,21 @@ class SoloCurve:
     def point(self, level: int) -> Point:
         """Return the point at `FIRST_STEPS * 2 ** level`, measuring what the cache lacks."""
         if level not in self._points:
-            steps = _steps_at(level)
-            before = self.point(level - 1) if level > 0 else None
-            if self._manifest.step_tokens:
-                self._points[level] = self._tuned(steps, before)
-            else:
-                rates = self._rates(steps, before)
-                rate = min(rates, key=rates.__getitem__)
-                self._points[level] = Point(steps, rates[rate], rate, rates)
+            self._points[level] = self._measured(level)
         return self._points[level]
+
+    def _measured(self, level: int) -> Point:
+        steps = _steps_at(level)
+        if self._tuned_curve is not None:
+            best = self._tuned_curve.point(level)
+            loss = self._loss(steps, best.rate, best.batches, best.schedule)
+            return replace(best, loss=loss, rates={best.rate: loss})
+        before = self.point(level - 1) if level > 0 else None
+        if self._manifest.step_tokens:
+            return self._tuned(steps, before)
+        rates = self._rates(steps, before)
+        rate = min(rates, key=rates.__getitem__)
+        return Point(steps, rates[rate], rate, rates)
 
     def _tuned(self, steps: int, before: Point | None) -> Point:
         """Go from the shorter run's settings to a better neighbour, until there is none."""
@@ -185,7 +205,7 @@ class SoloCurve:
             settings["warmup"] = round(share * steps)
         if batches > 1:
             settings["batch_size"] = batches * int(settings["batch_size"] or 0)
-        alone = Manifest(name=swarm.name, task=swarm.task, task_config=settings, seed=SEED, steps=steps)
+        alone = Manifest(name=swarm.name, task=swarm.task, task_config=settings, seed=self._seed, steps=steps)
         learner = TorchLearner(alone, 0)
         for done in range(0, steps, REPORT_STEPS):
             self._progress(f"one computer at the learning rate {rate:g}, step {done} of {steps}")
@@ -194,12 +214,23 @@ class SoloCurve:
         return loss if math.isfinite(loss) else math.inf
 
 
+def best_rate(loss_at: Callable[[float], float], usual: float) -> tuple[float, dict[float, float]]:
+    """Return the learning rate with the lowest loss, and the losses of all that were tried."""
+    losses = {usual: loss_at(usual)}
+    while True:
+        best = min(sorted(losses), key=losses.__getitem__)
+        untried = [rate for rate in (best / 2, best * 2) if rate not in losses]
+        if not untried or len(losses) >= RATES_MAX:
+            return best, dict(sorted(losses.items()))
+        losses[untried[0]] = loss_at(untried[0])
+
+
 def _neighbours(trial: Trial, steps: int, tried: Collection[Trial]) -> list[Trial]:
     """The best batch only grows with the run. Long runs keep the schedule of the shorter ones."""
     found = [trial._replace(batches=2 * trial.batches)] if 2 * trial.batches <= steps else []
     if steps <= SEARCHED_STEPS:
         found += [trial._replace(schedule=at) for at in range(len(SCHEDULES))]
-    if len(dict.fromkeys(one.rate for one in tried)) < speedup.RATES_MAX:
+    if len(dict.fromkeys(one.rate for one in tried)) < RATES_MAX:
         found += [trial._replace(rate=2 * trial.rate), trial._replace(rate=trial.rate / 2)]
     return [one for one in found if one not in tried]
 

@@ -72,7 +72,7 @@ def test_without_like_the_defaults_stay(monkeypatch):
 
 def test_bench_together_reads_the_speedup_off_the_curve(book, tmp_path, monkeypatch):
     words = ("bench", "together", "text", "--data", book, *LIKE, "--strategy", "gossip", "--set", "warmup=0")
-    monkeypatch.setattr("p2ptrain.sim.speedup.RATES_MAX", 1)
+    monkeypatch.setattr("p2ptrain.sim.solo_curve.RATES_MAX", 1)
     done = p2ptrain(*words, "--json", tmp_path / "a.json")
     assert "text like 1M parameters on 20 Mbit/s: gossip, 4 steps per peer" in done.out
     figures = json.loads((tmp_path / "a.json").read_text())

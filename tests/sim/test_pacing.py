@@ -14,7 +14,9 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, StrategyVariant, solo_loss
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
+from p2ptrain.sim.solo_curve import best_rate
+from p2ptrain.sim.speedup import reaching
+from p2ptrain.sim.timed_run import TimedRun, run
 from p2ptrain.strategies.gossip.averaging import MIX, Staleness
 from tests.helpers import RELEASED_STRATEGIES
 
@@ -164,20 +166,24 @@ def test_outer_nesterov_helps_in_short_rounds(strategy):
 def test_four_peers_beat_one_with_up_to_twice_the_steps_on_a_real_task(strategy):
     """Averaging alone would not: at this rate it is no faster than one computer."""
     settings = {"lr": 0.002}
-    manifest = Manifest(name="t", task="digits", task_config=settings, strategy=strategy, codec="auto")
+    manifest = Manifest(
+        name="t", task="digits", task_config=settings, strategy=strategy, codec="auto", steps=400
+    )
     four = Scenario(manifest=manifest, peers=4, faults=Faults(upload=2.5e6), step_s=0.1)
     alone = 700 if strategy == "parameter_server" else 800  # its rounds are at least 50 steps long
-    assert run(four, 1, 400, target=9).loss < run(replace(four, peers=1), 1, alone).loss
+    one = replace(four, peers=1, manifest=replace(manifest, steps=alone))
+    assert run(four, 1).loss < run(one, 1).loss
 
 
 @pytest.mark.parametrize("guess", [1, 90, 100, 5000])
-def test_the_benchmark_finds_the_shortest_plan_or_none(guess):
-    def attempt(steps):
-        return TimedRun(1, steps, steps / 10, 1 / steps, None, 1.0, 0)
+def test_the_benchmark_lengthens_a_plan_until_it_reaches_the_target_or_gives_up(guess):
+    def attempt(worth):
+        return lambda steps: TimedRun(1, steps, steps / 10, 1 / (worth * steps)).rated(worth * steps, 0.1)
 
-    assert 100 <= shortest(attempt, 0.01, guess, 1000).steps <= 107
-    assert shortest(attempt, 0.0001, guess, 1000) is None
-    assert shortest(attempt, 1, guess, 1000).steps <= 2
+    found = reaching(attempt(4), 1 / 400, 400, guess)
+    assert 100 <= found.steps <= max(107, guess)
+    assert found.speedup == pytest.approx(4)
+    assert reaching(attempt(0.4), 1 / 400, 400, guess) is None
 
 
 def test_the_baseline_has_a_worse_rate_on_both_sides():

@@ -96,8 +96,8 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
     task's own learning rate. For imagenet_synthetic, this compares the images per second of a parameter
     server and a ring instead.
 
-    With --like, each swarm runs once per seed, and its speedup is read off one computer's curve of test
-    losses, which is measured once and cached.
+    A speedup is read off one computer's curve of test losses, which is measured once and cached. With --like,
+    there is no target, and each swarm runs once per seed.
     """
     if plot is not None:
         plots.claim(plot)

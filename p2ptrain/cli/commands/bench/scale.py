@@ -6,9 +6,10 @@ from p2ptrain.cli.common.output import say
 from p2ptrain.cli.common.simulated import swarm_of
 from p2ptrain.display.formatting import percent, table
 from p2ptrain.protocol.validation import Count
-from p2ptrain.sim.scale_speedup import ScaleResults, row_of, run
+from p2ptrain.sim.scale_speedup import ScaleResults, row_of
 from p2ptrain.sim.scenario import OnProgress, Scenario
 from p2ptrain.sim.solo_curve import SoloCurve
+from p2ptrain.sim.timed_run import run
 
 HEAD = ["PEERS", "TIME", "SPEEDUP", "BY SEED", "LOSS", "STATUS SHOWS", "TRAINING", "BITS", "ACCUSED"]
 
