@@ -22,7 +22,6 @@ import click
 import torch
 from msgspec.structs import replace
 
-from benchmarks.simulated.own_texts import scenario_of, together
 from benchmarks.store import store
 from lab.days import schedules
 from lab.days.computers import Internet
@@ -31,9 +30,11 @@ from lab.days.learning import PARAMETERS, SHORTER, TASK, LearningRun
 from lab.days.run import world_of
 from p2ptrain.planning.group import with_cycles
 from p2ptrain.protocol.effects import Evaluate, Publish, Split, Train
-from p2ptrain.protocol.manifest import AUTO, Manifest
+from p2ptrain.protocol.manifest import AUTO, Manifest, Plan
 from p2ptrain.protocol.types import OWN
+from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
+from p2ptrain.sim.scenario import Scenario, build, time_limit
 from p2ptrain.sim.torch_learner import SCORE
 from p2ptrain.trainer.data.folders import set_user_data
 from p2ptrain.trainer.task import find
@@ -46,6 +47,10 @@ UNSEEN = 10
 """One passage in so many is kept from all members, for the figures."""
 
 PASSAGE_CHARS = 5000
+
+LIKE, TRANSFER_S = 1_000_000, 10.0
+"""Under `gossip`, the weights count as so many parameters and take this long. Then neither the shortest
+interval nor the timeout of a small download decides."""
 
 
 class FriendsRun(LearningRun):
@@ -92,6 +97,23 @@ class FriendsRun(LearningRun):
         return self
 
 
+def on_slow_lines(manifest: Manifest, files: list[Path], apart: int) -> list[Host]:
+    """Run `gossip` with an exchange every `apart` steps. A transfer takes half of them, as in a plan."""
+    step_s = TRANSFER_S / (apart // 2)
+    pace = {"step_s": step_s, "exchange_s": apart * step_s, "exchange_steps": 16}
+    scenario = Scenario(
+        manifest=replace(manifest, plan=Plan(parameters=LIKE, device="simulated", **pace)),
+        peers=len(files),
+        faults=Faults(upload=LIKE / TRANSFER_S, latency_s=0.025),
+        seed=manifest.seed,
+        step_s=step_s,
+        like=LIKE,
+    )
+    world = build(scenario, lambda number: Friend(manifest, number, files[number]))
+    world.run_until(world.has_finished, time_limit(scenario))
+    return list(world.hosts.values())
+
+
 def divide(texts: tuple[Path, ...], folder: Path) -> tuple[list[Path], list[Path]]:
     """Write each member's file into `folder/own`, and what is kept from it beside that."""
     (folder / "own").mkdir()
@@ -125,8 +147,7 @@ def models_among(members: list[Friend]) -> int:
 
 def swarm(way: str, manifest: Manifest, files: list[Path], apart: int) -> list[Host]:
     if way == "gossip":
-        scenario = scenario_of(manifest, apart, apart // 2)
-        return together(scenario, lambda number: Friend(manifest, number, files[number]), late=0)
+        return on_slow_lines(manifest, files, apart)
     files = [files[0].parent] * len(files) if way == "pooled" else files
     length = manifest.steps, manifest.seed
     return FriendsRun(manifest.task_config, files, *length, apart=apart, meet=way != "turns").finish().members

@@ -1,21 +1,7 @@
 """Tables of real daemons that train."""
 
-from typing import Any
-
-import numpy as np
-
 from benchmarks.tables.rows import Rows, span, table
 from lab.results import latest, stored
-
-
-@table
-def lora() -> Rows:
-    yield "daemons", "loss", "sent by the busiest"
-    for one in latest("daemons.language_models"):
-        if "SmolLM2" in one["arguments"]:
-            strategy = one["arguments"].partition("--strategy=")[2]
-            name = f"{one['members']} with `{strategy}`" if strategy else one["members"]
-            yield name, f"{one['loss']:.3f}", f"{one['sent_mb']:.0f} MB"
 
 
 @table
@@ -38,24 +24,6 @@ def small_daemons() -> Rows:
     yield f"`{members[0]['arguments']}`", f"{shares} % of the time in steps"
     for one in latest("daemons.joining_pays", "finished"):
         yield f"`{one['arguments']}`", f"after the end, both together send {one['mb_a_day']:.0f} MB a day"
-
-
-def speedup_in_steps(run: dict[str, Any]) -> float:
-    """Read a swarm's loss off one computer's runs with the same settings, on a logarithmic scale."""
-    alone = latest("daemons.language_models", run["arguments"].partition("--members")[0] + "--members 1 ")
-    losses, steps = zip(*sorted((one["loss"], one["steps"]) for one in alone), strict=True)
-    return float(np.exp(np.interp(run["loss"], losses, np.log(steps), np.nan, np.nan)) / run["steps"])
-
-
-@table
-def own_texts() -> Rows:
-    yield "OPTIONS", "loss", "speedup in steps", "sent by the busiest member"
-    runs = latest("daemons.language_models", "train tinyshakespeare.txt --set=context=64")
-    for one in sorted(runs, key=lambda one: ("model" in one["arguments"], one["members"], one["steps"])):
-        swarm = (
-            (f"{speedup_in_steps(one):.2f}", f"{one['sent_mb']:.0f} MB") if one["members"] > 1 else ("", "")
-        )
-        yield f"`{one['arguments'].split(maxsplit=3)[3]}`", f"{one['loss']:.3f}", *swarm
 
 
 @table

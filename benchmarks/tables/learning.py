@@ -5,7 +5,6 @@ from statistics import fmean
 from benchmarks.tables.rows import Rows, mean_and_span, table
 from lab.results import STEP_TOKENS, STEPS, fortnights, latest, speedup
 from p2ptrain.coordination import gain
-from p2ptrain.models.gpt import SIZES
 from p2ptrain.planning.group import CYCLES
 
 SCHEDULES = "the default", "warm-up of 10 %, decay to 0", "warm-up of 30 %, decay to 0"
@@ -36,16 +35,6 @@ def yardstick() -> Rows:
         tokens = f"{one['steps'] * STEP_TOKENS:,}"
         batch = f"{one['batches'] * STEP_TOKENS:,}"
         yield tokens, f"{one['loss']:.3f}", batch, one["rate"], SCHEDULES[one["schedule"]]
-
-
-@table
-def editions() -> Rows:
-    yield "members", "tokens", "edition", "test loss", "RUN"
-    runs = latest("prototype.editions", by="run")
-    for one in sorted(runs, key=lambda one: (one["members"], -one["steps"], one["edition"], one["level"])):
-        tokens = one["members"] * one["steps"] * one["batch"] * SIZES[one["size"]].context
-        edition = f"{one['edition']}{', with levelled means' if one['level'] else ''}"
-        yield one["members"], f"{tokens / 1e6:.2f} million", edition, f"{one['loss']:.3f}", f"`{one['run']}`"
 
 
 @table

@@ -31,16 +31,6 @@ def small_models() -> Rows:
 
 
 @table
-def rare_exchanges() -> Rows:
-    runs = {one["arguments"]: one for one in stored("simulated.own_texts")}
-    yield "arguments", "loss on a member's own text", "on all texts", "alone: on its own text", "on all texts"
-    for words in sorted(one for one in runs if "--apart" not in one):
-        both = runs[words], runs.get(f"{words.partition(' --transfer')[0]} --apart 0")
-        losses = (f"{one[name]:.3f}" if one else "" for one in both for name in ("own_loss", "all_loss"))
-        yield f"`{words}`", *losses
-
-
-@table
 def broadcasts() -> Rows:
     yield "broadcast", "nodes reached", "copies per node"
     for name, one in {one["broadcast"]: one for one in stored("simulated.overlay")}.items():

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.control.overview import Outcome
 from p2ptrain.coordination.result import Result, goal_digest
 from p2ptrain.home import kept, result
 from p2ptrain.home.swarms import SwarmFolder
@@ -48,7 +49,7 @@ def test_the_scorecard_the_outcome_and_the_goal_are_as_before(folder):
     assert score_file.card_of(folder.checkpoint, after.result.tested_weights) == msgspec.convert(
         card, Scorecard
     )
-    assert json.loads(msgspec.json.encode(result.outcome_of(folder))) == outcome
+    assert result.outcome_of(folder) == msgspec.convert(outcome, Outcome)
     assert not [*folder.path.rglob("scorecard.json"), *folder.path.rglob("outcome.json")]
 
 
