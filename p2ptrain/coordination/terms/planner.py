@@ -34,7 +34,7 @@ class Planner[Plan: Any, Report: Any](ABC):
         self._base: Offer | None = None
         self._examples, self._cooldown = config.examples, Cooldown()
         self._failover: Failover | None = None
-        self._refused: set[BlobId] = set()
+        self._refused: dict[BlobId, None] = {}
 
     @abstractmethod
     def go_on(self, ctx: Context) -> list[Effect]:
@@ -82,7 +82,7 @@ class Planner[Plan: Any, Report: Any](ABC):
     def roll_back(self, ctx: Context, best: Offer | None) -> None:
         """Discard this round's bad weights, and start the next from the best checkpoint."""
         if self._base is not None:
-            self._refused.add(self._base.blob)
+            self._refused[self._base.blob] = None
         self._base = ctx.held(best)
 
     def _prepare(self, ctx: Context) -> list[Effect]:

@@ -27,7 +27,7 @@ from p2ptrain.protocol.signed_envelope import MessageCodec
 from tests.anything import any_message, plain, with_floats
 from tests.helpers import Author, offer
 
-PRIVATE = tuple(message for name in names() for message in load(name).messages)
+PRIVATE = tuple(dict.fromkeys(message for name in names() for message in load(name).messages))
 CODEC = MessageCodec(PRIVATE)
 EVERY_KIND = {**KINDS, **dict(enumerate(PRIVATE, start=STRATEGY_KIND_FIRST))}
 EVERY_MESSAGE = [pytest.param(kind, type_, id=type_.__name__) for kind, type_ in EVERY_KIND.items()]
