@@ -25,7 +25,9 @@ WAITS_MAX = 3
 
 def is_gathering(ctx: Context, heard: Container[PeerId], since: Seconds, ask_again_s: Seconds) -> bool:
     """Return whether a new coordinator should wait for more members to report."""
-    waits = WAITS_MAX if any(peer not in heard for peer in ctx.active_partners()) else ctx.expects_others()
+    waits = WAITS_MAX
+    if all(peer in heard for peer in ctx.active_partners()):  # others may be about to connect
+        waits = any(peer not in heard for peer in ctx.membership.trainers)
     return ctx.now < since + waits * ask_again_s
 
 
