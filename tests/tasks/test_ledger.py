@@ -4,8 +4,10 @@ import msgspec
 import numpy as np
 import pytest
 
+from p2ptrain.coordination.result import Result
 from p2ptrain.data.sources.ledger import ENTRY, NEW, Ledger
 from p2ptrain.data.sources.splits import TEST, TRAIN
+from p2ptrain.home.result import Stored
 
 KEYS = np.array([1, 2, 3])
 
@@ -61,6 +63,14 @@ def test_without_its_copy_a_ledger_may_be_old_and_without_both_nothing_is_known(
     assert ledger.read().lacks_trained(KEYS)
     ledger.file.unlink()
     assert ledger.read().lost
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_member_that_has_only_heard_the_swarms_outcome_has_lost_no_ledger(tmp_path, has_trained):
+    (tmp_path / "checkpoint").mkdir()
+    stored = msgspec.to_builtins(Stored(Result(is_final=has_trained))) | {"outcome": {"stage": 1}}
+    (tmp_path / "result").write_bytes(msgspec.msgpack.encode(stored))
+    assert bool(Ledger(tmp_path / "files" / "splits-rows").read().lost) == has_trained
 
 
 def test_a_swarm_from_before_the_ledger_is_divided_as_it_was(tmp_path):

@@ -1,13 +1,17 @@
 """A file in `kept/` stays for as long as any record names it, and no longer."""
 
+import asyncio
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2ptrain.daemon.kept import store
 from p2ptrain.home import kept
 from p2ptrain.home.kept import Fetched, Held, RunProgress
 from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.admission.succession import KeptCopy
+from p2ptrain.net.blobs.chunks import reserved
 from p2ptrain.protocol.messages import Offer, Piece
 
 BLOBS = [letter * 64 for letter in "abc"]
@@ -68,3 +72,26 @@ def test_files_stay_while_a_record_cannot_be_read_but_not_for_a_damaged_one(tmp_
     (folder.kept / "index").write_bytes(b"\xc1")
     kept.release(folder, BLOBS)
     assert not kept.files(folder)
+
+
+async def test_two_that_want_one_file_share_its_download_and_it_stays_while_either_needs_it(
+    tmp_path, monkeypatch
+):
+    folder, downloads = folder_with(tmp_path), []
+
+    async def download(_, __, blob, ___, place, ____):
+        with reserved(place, blob):
+            downloads.append(blob)
+            await asyncio.sleep(0)
+            (place / blob).write_bytes(b"w")
+
+    async def use(turns):
+        async with files.holding(None, [], Piece(BLOBS[0], 1)):
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            return kept.files(folder)
+
+    monkeypatch.setattr(store, "download", download)
+    files = store.Store(folder)
+    assert await asyncio.gather(use(0), use(5)) == [{BLOBS[0]}] * 2
+    assert (downloads, kept.files(folder)) == ([BLOBS[0]], set())

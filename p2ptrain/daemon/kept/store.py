@@ -1,8 +1,10 @@
 """Brings files of weights into `home/kept.py`'s folder, and deletes those that nothing names any more."""
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
 
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.training.shared_files import download, timeout_for
@@ -20,13 +22,17 @@ class Store:
     def __init__(self, folder: SwarmFolder) -> None:
         self._folder = folder
         self._in_use: Counter[BlobId] = Counter()
+        self._turns: WeakValueDictionary[BlobId, asyncio.Lock] = WeakValueDictionary()
 
     async def fetch(self, driver: Driver, sources: list[PeerId], file: Piece, timeout_s: Seconds) -> None:
         """Download a file, unless this computer has it. Raises OSError or P2PTrainError."""
         folder, blob = self._folder, file.blob
-        if (folder.blobs / blob).exists():
-            swarm_files.link(folder.blobs / blob, folder.kept / blob)
-        elif not (folder.kept / blob).exists():
+        # At the end of a run, the best copy and the result are often the same file.
+        async with self._turns.setdefault(blob, asyncio.Lock()):
+            if (folder.kept / blob).exists():
+                return
+            if (folder.blobs / blob).exists():
+                return swarm_files.link(folder.blobs / blob, folder.kept / blob)
             await download(driver, sources, blob, file.size_bytes, folder.kept, timeout_s)
 
     @asynccontextmanager

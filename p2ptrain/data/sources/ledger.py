@@ -19,7 +19,7 @@ from filelock import FileLock
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
-from p2ptrain.coordination.result import OTHER_DATA
+from p2ptrain.coordination.result import OTHER_DATA, Result
 from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.data.sources.splits import LEFT_OUT, TRAIN, Numbers, are_among
 from p2ptrain.system import durable
@@ -33,8 +33,16 @@ ENTRY = np.dtype([("key", "<i8"), ("split", "i1"), ("is_present", "?")])
 DAMAGED = "the ledger of held-out examples was damaged or missing"
 CHANGED = "your files have changed, and no held-out example can be recognised"
 
-_AFTER_A_READING = "result", f"checkpoint/{data_record.FILE}"
-"""A run has one of these files only if a trainer that keeps a ledger has read the data."""
+_DATA_RECORD = f"checkpoint/{data_record.FILE}"
+"""A run has this file, or a result, only if a trainer that keeps a ledger has read the data."""
+
+
+class _NodeRecord(Struct, frozen=True):
+    """What `home/result.py` stores of a member's own result. Its file may have only the swarm's outcome."""
+
+    result: Result = Result()
+    goal: str = ""
+
 
 _consulted: dict[Path, Path] = {}
 """The folders of swarms' files whose ledgers must not change, each with the checkpoint that is scored."""
@@ -173,17 +181,24 @@ class Ledger:
     def _has(self, *patterns: str) -> bool:
         return self._copy.parent.is_dir() and any(any(self._run.glob(one)) for one in patterns)
 
+    def _result(self) -> Result | None:
+        """Return None if no result was recorded here. A damaged one counts as empty."""
+        try:
+            stored = durable.read(self._run / "result", _NodeRecord, msgspec.msgpack)
+        except OSError:
+            return Result()
+        return stored.result if stored and stored != _NodeRecord() else None
+
     @property
     def _has_trained(self) -> bool:
-        return self._has("checkpoint/checkpoint*", "stages", *_AFTER_A_READING)
+        has_result = self._copy.parent.is_dir() and self._result() is not None
+        return has_result or self._has("checkpoint/checkpoint*", "stages", _DATA_RECORD)
 
     @property
     def _was_read(self) -> bool:
         """Whether a ledger has been kept here. A result that has yet to be measured does not show that."""
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            if msgspec.msgpack.decode((self._run / "result").read_bytes())["result"]["data"] == OTHER_DATA:
-                return self._has(f"checkpoint/{data_record.FILE}")
-        return self._has(*_AFTER_A_READING)
+        result = self._result() if self._copy.parent.is_dir() else None
+        return (result is not None and result.data != OTHER_DATA) or self._has(_DATA_RECORD)
 
     @property
     def _is_unused(self) -> bool:
