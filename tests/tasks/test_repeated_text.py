@@ -196,6 +196,23 @@ def test_a_text_with_nothing_left_to_train_on_gets_a_caveat(tmp_path):
         assert bool(text.data(configured(source.parent, source), "test").caveats) == has_caveat
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("has_news", [False, True])
+def test_a_log_of_one_form_is_not_cut_to_stubs_and_with_news_it_is_still_sifted(tmp_path, seed, has_news):
+    say = Language(seed)
+    form = "Pump {} of the {} hall was checked by the night shift, who found the pressure {} and signed "
+    form += f"the book. {say.sentence()}"
+    choices = "ABCD", ("north", "south"), ("low", "right")
+    lines = [form.format(*map(say.rng.choice, choices)) for _ in range(3000)]
+    lines += [say.sentence() for _ in range(1000 * has_news)]
+    say.rng.shuffle(lines)
+    source = folder_of(tmp_path / "a", {"a.txt": "\n".join(lines)})
+    if has_news:
+        assert not text.data(configured(source.parent, source), "test").caveats
+    else:
+        assert "night shift" in divided(source)[0]
+
+
 def test_a_shard_from_the_hub_loses_its_copies():
     held, other = (say := Language(0)).document(), say.document()
     shard = f"{other}\0{held.upper()}\0\1{json.dumps(held)}\0".encode()

@@ -152,7 +152,9 @@ def _write_splits(collection: Collection) -> ReadingReport:
             write(splits.TRAIN, sieve.counted)
             if sieve.cut_bytes > TRAINED_MAX * len(sample):
                 remembering.doubt(collection, COPIED)
-        elif write(splits.TRAIN, sieve.sifted) < least:
+        elif (
+            _distinct(folder / splits.SPLITS[splits.TRAIN], write(splits.TRAIN, sieve.sifted), before) < least
+        ):
             if given.any():
                 raise _too_alike()
             write(splits.TRAIN)
@@ -170,6 +172,18 @@ def _repeats(collection: Collection, stream: IO[bytes], is_copy: Any) -> repeats
     size = int(np.diff(ends, prepend=0).sum(where=~is_copy))
     every = -(-size // (repeats.CHUNKS_MAX * MIB)) or 1
     return repeats.in_sample(islice(_chunks(stream, ends, ~is_copy), 0, None, every), size)
+
+
+def _distinct(file: Path, left: int, before: int) -> float:
+    """Estimate how many distinct bytes the sieve has `left`.
+
+    Of a form that is filled in again and again, it leaves the same few stubs, too short for `repeats.py`.
+    """
+    if not 0 < left < LEFT_MIN * before:
+        return left
+    with file.open("rb") as stream:
+        sample = stream.read(CHUNK_BYTES)
+    return left * sum(len(line) + 1 for line in set(sample.replace(END, b"\n").split(b"\n"))) / len(sample)
 
 
 def _too_alike() -> ConfigError:
