@@ -29,6 +29,7 @@ from p2ptrain.protocol.shared_effects import OpenShared
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.strategies.allreduce.protocol import RingMember, RingOutcome, ShownWeights
 from p2ptrain.strategies.gossip.race.team import Entry
+from p2ptrain.strategies.layerwise.protocol import Job, Result
 from p2ptrain.strategies.parameter_server.protocol import SHARDS_MAX, ShardBlob
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Met
@@ -264,8 +265,8 @@ class Chaos:
             "steps": lambda: rng.choice(NATURALS),
             "samples": lambda: rng.choice(NATURALS),
             "train_loss": lambda: rng.choice(NUMBERS),
-            "begin": lambda: rng.choice((0, 0, 1, 2**53)),
-            "end": lambda: rng.choice((0, 1, 1, 2**53)),
+            "jobs": lambda: tuple(self._job() for _ in range(rng.randrange(6))),
+            "result": lambda: rng.choice((None, self._block_result())),
             "left": lambda: rng.choice(NATURALS),
             "seconds": lambda: rng.choice(NUMBERS),
             "newest": lambda: Offer(self._blob(), 64, rng.choice(NUMBERS)) if rng.random() < 0.7 else None,
@@ -293,6 +294,15 @@ class Chaos:
 
     def _path(self) -> tuple[int, ...]:
         return tuple(self.rng.choices(range(4), k=self.rng.randrange(4)))
+
+    def _job(self) -> Job:
+        rng = self.rng
+        block = rng.choice((0, 0, 1, 2**53)), rng.choice((0, 1, 1, 2**53))
+        return Job(peer(rng.randrange(1, 6)), block, rng.choice(NATURALS))
+
+    def _block_result(self) -> Result:
+        rng = self.rng
+        return Result(self._blob(), 64, rng.choice(NUMBERS), rng.choice(NATURALS), rng.choice(NUMBERS))
 
     def _pipeline(self) -> Pipeline:
         rng = self.rng
