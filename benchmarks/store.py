@@ -23,7 +23,10 @@ def processor() -> str:
 
 
 def commit() -> str:
-    return subprocess.getoutput("git rev-parse --short HEAD")
+    words = ["git", "rev-parse", "--short", "HEAD"]
+    return subprocess.run(
+        words, cwd=RESULTS.parent, capture_output=True, text=True, check=False
+    ).stdout.strip()
 
 
 COMMIT = commit()
