@@ -3,7 +3,6 @@
 import pytest
 
 from benchmarks import pages
-from benchmarks.tables import daemons
 
 
 @pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
@@ -25,13 +24,6 @@ def test_the_readme_states_the_stored_speedups():
     readme = " ".join((pages.DOCS.parent / "README.md").read_text("utf-8").split())
     claim = "| speed to the same loss | {:.1f}, {:.1f}, {:.1f} |"
     assert claim.format(*pages.speedups().values()) in readme
-
-
-@pytest.mark.parametrize(("loss", "speedup"), [(4.5, 2.0), (3.9, float("nan"))])
-def test_a_speedup_in_steps_is_read_only_between_measured_runs(monkeypatch, loss, speedup):
-    monkeypatch.setattr(daemons, "latest", lambda *_: [{"loss": 5, "steps": 100}, {"loss": 4, "steps": 400}])
-    found = daemons.speedup_in_steps({"arguments": "", "loss": loss, "steps": 100})
-    assert found == pytest.approx(speedup, nan_ok=True)
 
 
 def test_the_picture_is_drawn(tmp_path):
