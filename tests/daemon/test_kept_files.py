@@ -1,4 +1,4 @@
-"""A file in `kept/` stays for as long as any record names it, and no longer."""
+"""A file in `kept/` stays only while a record names it."""
 
 import asyncio
 

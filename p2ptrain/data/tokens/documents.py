@@ -148,13 +148,12 @@ def _write_splits(collection: Collection) -> ReadingReport:
         before = int(np.diff(ends, prepend=0).sum(where=found == splits.TRAIN))
         sieve = Sieve(sample, repeated.phrases, size)
         least = LEFT_MIN * min(before, max(repeated.distinct_bytes, BYTES_MIN))
+        train = folder / splits.SPLITS[splits.TRAIN]
         if collection.reader.is_earlier:  # taking the copies out now would not make its score true
             write(splits.TRAIN, sieve.counted)
             if sieve.cut_bytes > TRAINED_MAX * len(sample):
                 remembering.doubt(collection, COPIED)
-        elif (
-            _distinct(folder / splits.SPLITS[splits.TRAIN], write(splits.TRAIN, sieve.sifted), before) < least
-        ):
+        elif _distinct(train, write(splits.TRAIN, sieve.sifted), before) < least:
             if given.any():
                 raise _too_alike()
             write(splits.TRAIN)
